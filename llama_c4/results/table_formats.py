@@ -23,6 +23,8 @@ from llama_c4.results.table_layout import (
 TERMINAL_COLUMNS = 110
 _LATEX_WIDTH = 345
 """The text width of LaTeX's article class at 10 pt, in points. Most single-column styles are wider."""
+_LATEX_LONGEST_NAME = 40
+"""A label such as `intermediate_size=128` stays whole up to this many characters, which take about half the width."""
 _LATEX_STYLES = (
     ("", 10.0, 12),
     (r"\footnotesize\setlength{\tabcolsep}{4pt}", 8.5, 8),
@@ -89,7 +91,7 @@ def render_wrapped(table: Table) -> str:
     widths = choose_widths(table, page)
     lines = []
     for row in (table.header, *table.rows):
-        cells = [break_cell(cell, width, page.measure) for cell, width in zip(row, widths, strict=True)]
+        cells = [break_cell(cell, width, page) for cell, width in zip(row, widths, strict=True)]
         lines += [list(map(_format_plain, line)) for line in zip_longest(*cells, fillvalue="")]
     notes = []
     for note in _format_plain_notes(table):
@@ -138,7 +140,7 @@ def render_latex(*tables: Table) -> str:
 def _choose_latex_style(tables: Sequence[Table]) -> tuple[str, Page]:
     """Choose the first style in which all tables fit, or else the last. Only smaller fonts break the cells."""
     for style, em, gap in _LATEX_STYLES:
-        page = Page(_LATEX_WIDTH, gap, partial(_estimate_points, em=em))
+        page = Page(_LATEX_WIDTH, gap, partial(_estimate_points, em=em), _LATEX_LONGEST_NAME)
         find_widths = choose_widths if style else measure_columns
         if all(page.fits(find_widths(table, page)) for table in tables):
             break
@@ -149,7 +151,7 @@ def _render_tabular(table: Table, widths: Mapping[int, float], page: Page) -> li
     """Render some columns (→ their widths) of a table. A cell that is too wide continues in further rows."""
 
     def render_row(row: Sequence[Text]) -> list[str]:
-        cells = [break_cell(row[column], width, page.measure) for column, width in widths.items()]
+        cells = [break_cell(row[column], width, page) for column, width in widths.items()]
         return [" & ".join(map(_format_latex, line)) + r" \\" for line in zip_longest(*cells, fillvalue="")]
 
     body = []

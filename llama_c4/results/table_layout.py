@@ -20,11 +20,16 @@ _AFTER_HYPHEN = re.compile(r"(?<=\w\w-)(?=[^\W\d]\w)")
 
 @dataclass(frozen=True)
 class Page:
-    """The space for a table. `width` and `gap`, the space between two columns, are in the unit of `measure`."""
+    """The space for a table. `width` and `gap`, the space between two columns, are in the unit of `measure`.
+
+    Attributes:
+        longest_name: A word of up to this many characters breaks only at a hyphen.
+    """
 
     width: float
     gap: float
     measure: Measure
+    longest_name: int = _LONGEST_WORD
 
     def fits(self, widths: Sequence[float]) -> bool:
         return sum(widths) + self.gap * (len(widths) - 1) <= self.width
@@ -41,7 +46,7 @@ def choose_widths(table: Table, page: Page) -> list[float]:
     widths = measure_columns(table, page)
     narrowest = []
     for column in columns:
-        lines = [line for cell in column for line in break_cell(cell, 0, page.measure)]
+        lines = [line for cell in column for line in break_cell(cell, 0, page)]
         narrowest.append(max(map(page.measure, lines)))
 
     # Headings: shrink a column to its widest cell.
@@ -81,19 +86,20 @@ def group_columns(widths: Sequence[float], page: Page, num_keys: int) -> list[li
     return groups
 
 
-def break_cell(cell: Text, width: float, measure: Measure) -> list[Text]:
+def break_cell(cell: Text, width: float, page: Page) -> list[Text]:
     """Break a cell into lines at its spaces, and within long words that exceed the width."""
+    measure = page.measure
     if measure(cell) <= width:
         return [cell]
     if isinstance(cell, tuple) and isinstance(cell[-1], Span):  # a footnote's mark stays with the last word
-        *first_lines, last_line = break_cell(cell[:-1], width - measure(cell[-1]), measure)
+        *first_lines, last_line = break_cell(cell[:-1], width - measure(cell[-1]), page)
         return [*first_lines, (last_line, cell[-1])]
     lines: list[Text] = []
     for word in _split_words(cell):
         if lines and measure((lines[-1], " ", word)) <= width:
             lines[-1] = (lines[-1], " ", word)
         elif isinstance(word, str) and measure(word) > width:
-            lines += _break_word(word, width, measure)
+            lines += _break_word(word, width, page)
         else:
             lines.append(word)
     return lines or [""]
@@ -107,12 +113,12 @@ def _split_words(cell: Text) -> list[Text]:
     return [cell]
 
 
-def _break_word(word: str, width: float, measure: Measure) -> list[str]:
+def _break_word(word: str, width: float, page: Page) -> list[str]:
     """Break a name such as `model.qk_norm=true`, if it is long. A short name breaks only at a hyphen."""
-    parts = _NAME_PART.findall(word) if len(word) > _LONGEST_WORD else _AFTER_HYPHEN.split(word)
+    parts = _NAME_PART.findall(word) if len(word) > page.longest_name else _AFTER_HYPHEN.split(word)
     lines: list[str] = []
     for part in parts:
-        if lines and measure(lines[-1] + part) <= width:
+        if lines and page.measure(lines[-1] + part) <= width:
             lines[-1] += part
         else:
             lines.append(part)

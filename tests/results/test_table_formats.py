@@ -100,3 +100,9 @@ def test_latex_separates_groups_and_keeps_a_size_with_its_tokens():
     first = lines.index(r"\midrule") + 1
     starts = [line.partition(" & ")[0] for line in lines[first : first + 4]]
     assert starts == ["20M, 400M", "20M, 400M", r"\addlinespace", "20M, 1.6B"]
+
+
+@pytest.mark.parametrize(("label", "is_whole"), [("intermediate_size=128", True), ("long_name_" * 9, False)])
+def test_latex_breaks_only_a_label_that_would_fill_the_page(label, is_whole):
+    row = [f"model=Gated {label}", *[Number(0.12345)] * 9]
+    assert (escape_latex(label) in render_table(Table(["recipe", *"x" * 9], [row]), "latex")) == is_whole

@@ -1,5 +1,6 @@
 """Recognize an edit of Llama's files. It is the user's model code, whether or not it is committed."""
 
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -29,6 +30,14 @@ def list_edited_llama_files() -> list[str]:
     """List the files that differ from the original, other than in comments and formatting."""
     sources = read_llama_sources()
     return [file for file, source in sources.items() if hash_source(source) != LLAMA_DIGEST[file]]
+
+
+def is_original_llama_source(module_name: str) -> bool:
+    """Check whether an imported module is a copy of llama.py that differs at most in comments and formatting."""
+    file = getattr(sys.modules.get(module_name), "__file__", None)
+    if file is None or not Path(file).is_file():  # as in a notebook
+        return False
+    return hash_source(read_running_source(module_name, Path(file))) == LLAMA_DIGEST["llama_c4/model/llama.py"]
 
 
 def is_llama_path(import_path: str) -> bool:

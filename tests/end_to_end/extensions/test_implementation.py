@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from llama_c4.model import llama
+from llama_c4.run.checks.edited_llama import warn_about_copied_llama
+from llama_c4.run.compose import compose_config
 from llama_c4.trainer.implementation import name_implementation
 from tests.micro_run import SHAPE
 from tests.tiny_llama import tiny_llama
@@ -68,3 +70,11 @@ def test_compilation_counts_only_without_hooks():
     assert name == "fast path, compiled, CUDA graph"
     model.norm.register_forward_hook(lambda *args: None)
     assert name_implementation(runtime, model, needs_logits=False, uses_cuda_graph=False) == "modules"
+
+
+def test_only_an_edited_copy_gets_the_warning_about_its_initialization(lab, caplog):
+    lab.write("edited.py", Path("plain.py").read_text().replace("F.silu", "F.gelu"))
+    lab.write("child.py", "import plain\n\nclass Llama(plain.Llama):\n    pass\n")
+    for module in ("plain", "child", "edited"):
+        warn_about_copied_llama(compose_config([*SHAPE, f"model._target_={module}.Llama"]).model)
+    assert [message.partition(":")[0] for message in caplog.messages] == ["model._target_=edited.Llama"]

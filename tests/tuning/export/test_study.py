@@ -17,6 +17,7 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import to_yaml
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.data.cache import LATEST_LAYOUT, TokenCache, hash_training_prefix, identify_validation
+from llama_c4.log import log_once
 from llama_c4.run.cache_layout import read_cache_layout
 from llama_c4.run.code_changes import record_run_code
 from llama_c4.storage import study_roles
@@ -407,3 +408,10 @@ def test_script_stops_if_an_arm_has_trained_an_earlier_version_of_a_module(lab, 
             record_run_code(config, run_folder(config), is_resumed=False)
         export()
     assert ("has trained an earlier edited_table.py" in Path("shared/repeat.sh").read_text()) == affects_training
+
+
+def test_the_export_reports_the_folders_of_its_runs_once(lab, caplog):
+    assert lab.start() == 0
+    log_once.cache_clear()
+    assert main(["export", "study", "--to", "copy"]) == 0
+    assert sum(message.startswith("the export has outputs in") for message in caplog.messages) == 1
