@@ -57,6 +57,11 @@ def _build_chart(folders: Sequence[Path], request: PlotRequest, out: Path | None
                 f"--arms: {folders[0]} is not the folder of a study of `llama-c4 tune`. Pass that folder, or remove "
                 "the option."
             )
+        if request.cache is not None:
+            raise ConfigError(
+                f"--cache: {folders[0]} is not the folder of a study of `llama-c4 tune`. Pass that folder, or test "
+                "other runs with `llama-c4 compare --cache`."
+            )
         return chart_folders(folders, request)
     if len(folders) > 1:
         raise ConfigError(
@@ -64,6 +69,6 @@ def _build_chart(folders: Sequence[Path], request: PlotRequest, out: Path | None
             f"{study / 'confirm'} (new seeds), {study / 'runs'} (tuning) or one size in them."
         )
 
-    if request.arms and out is not None:
+    if (request.arms or request.cache) and out is not None:
         check_view_output(study, out)
     return chart_study(study, request)

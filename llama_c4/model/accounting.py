@@ -112,12 +112,14 @@ def estimate_evaluation_bytes(
     loss: Literal["plain", "chunked"],
     device_type: str,
     num_workers: int = 1,
+    has_training_state: bool = True,
 ) -> int:
-    """Estimate the peak tensor memory of a validation during training.
+    """Estimate the peak tensor memory of a validation.
 
-    Weights, gradients and two optimizer moments stay allocated. Validation adds the residual stream, plus either one
-    layer's activations or the logits, whichever is larger. The coefficients are fitted to CUDA allocations in eager
-    mode. They also apply to compiled runs, which evaluate an incomplete last batch eagerly.
+    The weights stay allocated and, with `has_training_state`, so do gradients and two optimizer moments. Validation
+    adds the residual stream, plus either one layer's activations or the logits, whichever is larger. The coefficients
+    are fitted to CUDA allocations in eager mode. They also apply to compiled runs, which evaluate an incomplete last
+    batch eagerly.
     """
     family = get_family(config)
     param_bytes = PARAMETER_BYTES[precision]
@@ -130,7 +132,8 @@ def estimate_evaluation_bytes(
     else:
         logit_bytes = min(num_tokens, CHUNK_ROWS[device_type]) * config.vocab_size * (param_bytes + bfloat16_copy_bytes)
 
-    persistent_bytes = 4 * param_bytes * num_workers * family.num_parameters
+    num_copies = 4 if has_training_state else 1
+    persistent_bytes = num_copies * param_bytes * num_workers * family.num_parameters
     return int(persistent_bytes + residual_bytes + max(layer_bytes, logit_bytes))
 
 

@@ -36,9 +36,13 @@ def name_size(study: ComposedStudy, stage: str) -> str:
 def describe_size(study: ComposedStudy, stage: str) -> str:
     """Name a size in a sentence or legend: `38.5k parameters`, or `size 20m`, because a user's name is not a count."""
     name = name_size(study, stage)
+    return f"{name} parameters" if is_named_by_count(study, stage) else f"size {name}"
+
+
+def is_named_by_count(study: ComposedStudy, stage: str) -> bool:
+    """Check whether a size's name is its number of parameters."""
     parameters = study.tuning.stages[stage].parameters
-    is_count = name in (format_compact(parameters), str(parameters))
-    return f"{name} parameters" if is_count else f"size {name}"
+    return name_size(study, stage) in (format_compact(parameters), str(parameters))
 
 
 def name_stage(study: ComposedStudy, stage: str) -> str:

@@ -21,13 +21,13 @@ from llama_c4.model.fused_llama import FusedLlama
 from llama_c4.model.generation import CachedDecoder
 from llama_c4.model.llama import Llama, build_llama_config, build_model
 from llama_c4.model.ops import attention
-from llama_c4.model.ops.attention import build_layer_masks
 from llama_c4.model.ops.fused import CPU_BACKEND, GPU_BACKEND, REFERENCE_BACKEND
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.roles import describe_parameters
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.hardware import matmul
 from tests.model.peak_memory import measure_training_peak
+from tests.model.reference_llama import reference_logits
 from tests.tiers import release_after_first_case
 from tests.tiny_llama import llama_config
 
@@ -65,57 +65,6 @@ def build(options: dict[str, Any], **arguments: Any) -> Llama:
         if "norm" in name:
             nn.init.uniform_(p, 0.5, 1.5, generator=rng)
     return model
-
-
-def compute_frequency(config: LlamaConfig, pair: int, head_size: int) -> float:
-    frequency, scaling = config.rope_theta ** (-2 * pair / head_size), config.rope_scaling
-    if scaling is None:
-        return frequency
-    if scaling.type == "linear":
-        return frequency / scaling.factor
-    rotations = scaling.original_context_length / (2 * math.pi / frequency)
-    if rotations > scaling.high_freq_factor:
-        return frequency
-    if rotations < scaling.low_freq_factor:
-        return frequency / scaling.factor
-    share = (rotations - scaling.low_freq_factor) / (scaling.high_freq_factor - scaling.low_freq_factor)
-    return share * frequency + (1 - share) * frequency / scaling.factor
-
-
-def reference_logits(model: Llama, tokens: Tensor) -> Tensor:
-    """Compute the logits from the weights, one head at a time and with explicit rotation matrices."""
-    config, length = model.config, tokens.shape[-1]
-    weights = {name.removesuffix(".weight"): p for name, p in model.named_parameters()}
-    size = config.head_dim or config.hidden_size // config.num_heads
-    rotations = torch.zeros(length, size, size, dtype=torch.float64)
-    for i in range(size // 2):
-        j, angles = i + size // 2, torch.arange(length, dtype=torch.float64) * compute_frequency(config, i, size)
-        rotations[:, i, i] = rotations[:, j, j] = angles.cos()
-        rotations[:, i, j], rotations[:, j, i] = -angles.sin(), angles.sin()
-    visible = torch.ones(length, length).tril().bool()
-    if config.document_end is not None:
-        visible = build_layer_masks(tokens, config)[0].squeeze(1)
-
-    def norm(x: Tensor, name: str) -> Tensor:
-        return x / ((x * x).mean(-1, keepdim=True) + config.norm_eps).sqrt() * weights[name]
-
-    x = weights["embedding"][tokens]
-    for layer in (f"layers.{i}" for i in range(config.num_layers)):
-        u, heads = norm(x, f"{layer}.attention_norm"), []
-        for h in range(config.num_heads):
-            g = h // (config.num_heads // (config.num_kv_heads or config.num_heads))
-            q, k, v = (
-                u @ weights[f"{layer}.attention.{name}"][head * size : (head + 1) * size].T
-                for name, head in (("wq", h), ("wk", g), ("wv", g))
-            )
-            if config.qk_norm:
-                q, k = norm(q, f"{layer}.attention.q_norm"), norm(k, f"{layer}.attention.k_norm")
-            q, k = (torch.einsum("tij,btj->bti", rotations, y) for y in (q, k))
-            heads.append(torch.where(visible, q @ k.mT / size**0.5, -math.inf).softmax(-1) @ v)
-        x = x + torch.cat(heads, -1) @ weights[f"{layer}.attention.wo"].T
-        gate, up = (norm(x, f"{layer}.ffn_norm") @ weights[f"{layer}.ffn.{name}"].T for name in ("w_gate", "w_up"))
-        x = x + (gate * gate.sigmoid() * up) @ weights[f"{layer}.ffn.w_down"].T
-    return norm(x, "norm") @ weights["embedding" if config.tie_embeddings else "lm_head"].T
 
 
 def summed_loss(logits: Tensor) -> Tensor:

@@ -17,6 +17,7 @@ from llama_c4.log import get_logger
 from llama_c4.results.document import Block, Bullets, Code, Paragraph, Section, mark_code
 from llama_c4.results.published.dataset_card import write_readme
 from llama_c4.results.question import QUESTION_FILE, read_question
+from llama_c4.results.runs.evaluations import list_evaluated_caches
 from llama_c4.results.runs.run_summary import RunSummary, find_run_folders, read_run
 from llama_c4.run.hydra.description import describe_job
 from llama_c4.run.published.cleaning import clean
@@ -215,4 +216,7 @@ def _write_readme(
         Bullets([f"Warning: {text}." for text in _list_warnings(problems, repetition)]),
     ]
     paragraphs = [Paragraph(mark_code(text)) for text in introduction]
+    if caches := list_evaluated_caches(copy.glob("*/*/*/")):
+        options = " or ".join(dict.fromkeys(f"`--cache {cache.name}`" for cache in caches))
+        paragraphs.insert(2, Paragraph(mark_code(f"With {options}, both commands show the losses on that text.")))
     write_readme(copy, "Tuned comparison", *paragraphs, Section("Repeating the study", blocks))

@@ -65,4 +65,6 @@ def results_to_json(results: TuningResults) -> dict[str, Any]:
     }
     if results.view:
         comparison["view"] = {"reference": results.reference, "adjusted_for": list(study.tuning.definition.arms)}
+    if cache := results.cache:
+        comparison["cache"] = {"name": cache.name, "digest": cache.digest, "num_targets": cache.num_targets}
     return comparison

@@ -1,4 +1,4 @@
-"""A view of a study, which `--arms` selects: find its arms, state its limits, and keep it off the study's files."""
+"""A view of a study, by `--arms` or `--cache`: read it, state its limits, and keep it off the study's files."""
 
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -11,14 +11,16 @@ from llama_c4.tuning.results import TuningResults, collect_results
 from llama_c4.tuning.storage import read_study
 
 
-def read_view(folder: Path, options: Sequence[str]) -> TuningResults:
+def read_view(folder: Path, options: Sequence[str], cache_dir: Path | None = None) -> TuningResults:
     """Read the results of the arms that the values of `--arms` name, or of all arms without any. Writes nothing.
 
+    Args:
+        cache_dir: The value of `--cache`.
     Raises:
-        UserError: A name is unknown, empty or repeated, or a file of the study is corrupt.
+        UserError: A name is unknown, empty or repeated, a run has no loss on the cache, or a file is corrupt.
     """
     study = read_study(folder)
-    return collect_results(study, parse_arms(options, study.tuning.definition.arms))
+    return collect_results(study, parse_arms(options, study.tuning.definition.arms), cache_dir)
 
 
 def parse_arms(options: Sequence[str], arms: Collection[str]) -> list[str]:
@@ -49,11 +51,22 @@ def describe_hidden_arms(results: TuningResults) -> list[str]:
     return [note]
 
 
+def describe_cache(results: TuningResults) -> list[str]:
+    """State what was not repeated on another cache, and what its intervals omit. Empty for the validation split."""
+    if results.cache is None:
+        return []
+    corpus = f"{results.cache.name} ({results.cache.num_targets:,} tokens)"
+    note = f"The losses are on {corpus}, with the settings that were tuned on the validation split."
+    if any(row.contrast for row in results.rows):
+        note += " The CIs use that split's tuning error, and cover neither another sample of the text nor retuning."
+    return [note]
+
+
 def describe_missing_speedups(results: TuningResults, baseline: str) -> list[str]:
     """Explain why a view with another reference has no speedups, if the study has any. `baseline` is its label."""
     has_long_runs = any(key.role == "long" for key in results.plan.runs)
     has_differences = any(row.contrast for row in results.rows)
-    if results.reference == results.tuning.baseline or not (has_long_runs and has_differences):
+    if results.cache or results.reference == results.tuning.baseline or not (has_long_runs and has_differences):
         return []
     return [f"No speedups: they need longer runs of the reference, which only the baseline, {baseline}, has."]
 
@@ -70,8 +83,8 @@ def check_view_output(folder: Path, out: Path, *, is_page: bool = False) -> None
         if any(_normalize(target).is_relative_to(_normalize(own_path)) for target in targets):
             example = folder / ("view.html" if is_page else "view.pdf")
             raise ConfigError(
-                f"--out {out}: with --arms, this would write to {own_path}, which belongs to the whole study. Choose "
-                f"another name, such as {quote_path(example)}."
+                f"--out {out}: with --arms or --cache, this would write to {own_path}, which belongs to the whole "
+                f"study. Choose another name, such as {quote_path(example)}."
             )
 
 

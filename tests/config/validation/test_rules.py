@@ -88,7 +88,6 @@ VIOLATIONS: list[tuple[list[str], str]] = [
     (["data.fixed_tokens=65536"], "65536 is the full batch"),
     (["evaluation.sampled_train_tokens=9"], "evaluation.sampled_train_tokens=1024 or more"),
     (["evaluation.sample_blocks=9"], "evaluation.sample_blocks=null"),
-    (["evaluation.context_length=2048"], "model.context_length=1024"),
     (["data=fineweb10b"], "data=tokens"),
     (["model=speedrun", "model.document_begin=60000"], "eos_id"),
     (["experiment=speedrun", "model.document_begin=0"], "data.document_begin=50256"),

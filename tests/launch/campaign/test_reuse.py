@@ -24,7 +24,7 @@ from llama_c4.launch.campaign.reuse import copies
 from llama_c4.launch.campaign.reuse.rules import Machine, explain_rejection, predict_precision
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.sweeps.cost_forecast import read_throughputs
-from llama_c4.results.runs.evaluations import get_results_folder
+from llama_c4.results.runs.evaluations import EvaluatedCache
 from llama_c4.results.runs.run_summary import read_run, scan
 from llama_c4.runtime.code_version import MODULES_HASH_KEY
 from llama_c4.runtime.folder_lock import FolderLock
@@ -551,7 +551,7 @@ def test_a_copys_loss_on_another_cache_counts_for_its_original(campaign, old, se
     cache = TokenCache.open(Path("test_cache"))
     for index, copy in enumerate(scan(Path("all/new"))):
         record = {"update": copy.update, "loss": 5.0 + index, "num_targets": cache.validation.num_targets}
-        folder = get_results_folder(copy.path, cache)
+        folder = EvaluatedCache.from_cache(cache).locate_results(copy.path)
         folder.mkdir(parents=True)
         (folder / "evaluations.jsonl").write_text(json.dumps(copy.result | record | {"scope": "full"}) + "\n")
 

@@ -1,5 +1,6 @@
 """The figures that `plot` draws for a study's folder."""
 
+import json
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -145,3 +146,16 @@ def test_a_lower_difference_and_a_higher_speedup_are_better(lab):
     for chart, sides in ((difference, ["← better", "worse →"]), (speedup, ["← worse", "better →"])):
         (axes,) = render_figure(chart).axes
         assert [text.get_text() for text in axes.texts[-2:]] == sides
+
+
+@pytest.mark.parametrize(
+    ("name", "label"), [("small", "model size"), pytest.param("size-1", "parameters", marks=pytest.mark.slow)]
+)
+def test_the_axis_says_parameters_only_if_its_ticks_count_them(lab, name, label):
+    stages = {name: {"overrides": ["model.hidden_size=16"]}, "size-2": {"overrides": ["model.hidden_size=32"]}}
+    overrides = [text for text in lab.base if not text.startswith(("runtime.seed", "model.hidden_size"))]
+    search = {"seeds": [1, 2], "speedup": False, "bounds": {"optim.lr": [0.005, 0.02]}}
+    study = {"name": "named", "overrides": overrides, "seeds": [42], "search": search, "stages": stages}
+    Path("named.yaml").write_text(json.dumps(study | {"arms": {"adamw": [], "sgd": ["optim=sgd"]}}))
+    assert lab.tune("named.yaml") == 0
+    assert chart_of().x_label == f"{label} (log scale)"
