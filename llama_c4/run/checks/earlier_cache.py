@@ -56,8 +56,10 @@ def _describe_missing_text(cache: TokenCache, data: DataConfig) -> str | None:
     num_documents = train["documents"] + validation["documents"]
     if cache.layout < MIXED_LAYOUT and num_documents == len(train["files"]) < data.holdout_every:
         return f"held out the first of its {num_documents} files as all of validation, so training lacks it"
-    corpus_bytes = train["text_bytes"] + validation["text_bytes"]
-    mean_bytes = validation["text_bytes"] / validation["documents"]
+    if cache.train.text_bytes is None or cache.validation.text_bytes is None:  # rows truncate a long document anyway
+        return None
+    corpus_bytes = cache.train.text_bytes + cache.validation.text_bytes
+    mean_bytes = cache.validation.text_bytes / cache.validation.num_documents
     if is_dominant(mean_bytes, corpus_bytes, data.holdout_every):
         return "held out a document with over a tenth of the text, so training lacks it"
     return None

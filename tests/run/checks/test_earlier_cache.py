@@ -9,6 +9,9 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
 from llama_c4.config.stored import to_yaml
+from llama_c4.data.cache_match import check_evaluation_splits
+from llama_c4.data.sources.source import build_source
+from llama_c4.run.checks.data import check_sources, open_run_inputs
 from llama_c4.run.checks.new_runs import check_new_runs
 from llama_c4.run.compose import compose_config
 from tests.data.mixed_cache import prepare_cache, use_folder
@@ -79,6 +82,23 @@ def test_cache_that_lacks_text_is_refused_unless_only_the_cache_is_named(texts, 
 def test_sound_cache_is_accepted(texts, layout, overrides):
     prepare_texts(texts, layout, *overrides)
     check([*NAMED, *overrides])
+
+
+@pytest.mark.parametrize("layout", [2, 4])
+@pytest.mark.parametrize(
+    "rows", [[], ["data.longest_document=12"], ["data.padded_rows=true"]], ids=["stream", "packed", "padded"]
+)
+def test_each_check_of_a_cache_accepts_each_layout_of_sequences(rows, layout):
+    prepare_texts(MANY, layout, *rows)
+    overrides = [*NAMED, *rows, "loader=v1"]
+    config = compose_config(overrides)
+    check(overrides)
+    check_sources([(config, overrides)])
+    cache = open_run_inputs(config, overrides).cache
+    check_evaluation_splits(cache, config.evaluation, context_length=16)
+    lines, _ = build_source(config.data).summarize(cache)
+    assert lines
+    assert (cache.train.text_bytes is None) == bool(rows)
 
 
 def test_cache_of_another_source_is_left_to_the_check_of_mismatches():
