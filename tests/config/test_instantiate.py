@@ -3,13 +3,14 @@
 import dataclasses
 import random
 from functools import partial
+from typing import Annotated
 
 import pytest
 import torch
 from hydra.utils import instantiate
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.instantiate import bind_target, list_nested_targets, translate_user_errors
+from llama_c4.config.instantiate import bind_target, has_relative_rate, list_nested_targets, translate_user_errors
 from llama_c4.config.schema import CustomClass
 
 
@@ -146,3 +147,17 @@ def test_errors_in_user_code_give_the_file_and_line():
 def test_nested_targets_are_listed_without_importing_them():
     arguments = {"a": [{"_target_": "x.A", "b": {"_target_": "y.B"}}]}
     assert list(list_nested_targets("model", arguments)) == [("model.a.0", "x.A"), ("model.a.0.b", "y.B")]
+
+
+def formatted(lr: Annotated[float, f"at most {len(__name__):3}"] = 1, params: Undefined = None):  # noqa: F821
+    return lr
+
+
+def unpacked(lr: Annotated[float, dict(**{"gt": 0})] = 1):  # noqa: PIE804
+    return lr
+
+
+@pytest.mark.parametrize("name", ["formatted", "unpacked"])
+def test_annotation_that_has_no_string_form_is_accepted(name):
+    assert has_relative_rate("optim", f"{__name__}.{name}")
+    assert bind(name, lr=0.5)() == 0.5
