@@ -18,7 +18,7 @@ from typing import Any
 
 from llama_c4.runtime.stop_signals import STOP_SIGNALS
 
-RESTORED_ENV_VARS = ("CUBLAS_WORKSPACE_CONFIG", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
+RESTORED_ENV_VARS = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 """Environment variables that a run sets, directly or through torch."""
 
 _cleanup: ContextVar[ExitStack | None] = ContextVar("cleanup", default=None)

@@ -15,7 +15,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.log import log_once
 from llama_c4.runtime import device_and_precision
 from llama_c4.runtime.code_version import compute_source_sha256
-from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, count_usable_threads
+from llama_c4.runtime.device_and_precision import build_runtime, count_usable_threads
 from llama_c4.runtime.distributed.ranks import Ranks
 from llama_c4.runtime.environment_record import _read_versions, describe_environment
 from llama_c4.runtime.process_state import restore_process_state
@@ -24,9 +24,8 @@ from tests.tiny_training import tiny_runtime
 
 
 @pytest.fixture(autouse=True)
-def _environment_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def _environment_as_before() -> Iterator[None]:
     before = dict(os.environ)
-    monkeypatch.delenv(CUBLAS_WORKSPACE, raising=False)
     yield
     for name in os.environ.keys() - before.keys():
         del os.environ[name]
@@ -115,31 +114,10 @@ def test_threads_follow_omp_num_threads_up_to_the_core_count(monkeypatch: pytest
 def test_deterministic_mode_is_enabled_and_disabled() -> None:
     runtime = build_runtime(config(deterministic=True))
     assert torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled()
-    assert os.environ[CUBLAS_WORKSPACE] == ":4096:8" and not torch.backends.cudnn.benchmark
+    assert not torch.backends.cudnn.benchmark
     assert runtime.optimizer_kernel == "plain"
     build_runtime(config())
     assert not torch.are_deterministic_algorithms_enabled()
-
-
-@pytest.mark.parametrize("processes", [1, 2])
-def test_deterministic_workspace_is_set_before_anything_starts_cuda(
-    processes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    class Started(Exception):
-        """CUDA would start here."""
-
-    def start(*_: object) -> None:
-        raise Started(os.environ.get(CUBLAS_WORKSPACE))
-
-    for name in ("_lazy_init", "init", "set_device", "current_device", "get_device_properties"):
-        monkeypatch.setattr(torch.cuda, name, start)
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: processes)
-    ranks = Ranks()
-    ranks.size = ranks.local_size = processes
-    monkeypatch.setattr(ranks, "all_equal", lambda number: True)
-    with pytest.raises(Started, match=":4096:8"):
-        build_runtime(config(deterministic=True, device="cuda"), ranks=ranks)
 
 
 @pytest.mark.parametrize(
@@ -187,16 +165,6 @@ def test_nondeterministic_operation_raises_in_deterministic_mode() -> None:
     build_runtime(config(deterministic=True))
     with pytest.raises(RuntimeError, match="deterministic"):
         torch.zeros(4).put_(torch.tensor([0, 0]), torch.ones(2), accumulate=False)
-
-
-def test_user_cublas_workspace_is_kept_only_if_deterministic(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(CUBLAS_WORKSPACE, ":16:8")
-    build_runtime(config(deterministic=True))
-    assert os.environ[CUBLAS_WORKSPACE] == ":16:8"
-    monkeypatch.setenv(CUBLAS_WORKSPACE, ":0:0")
-    with pytest.raises(ConfigError, match=r"CUBLAS_WORKSPACE_CONFIG=':0:0' .* unset it"):
-        build_runtime(config(deterministic=True))
-    build_runtime(config(deterministic=False))
 
 
 def test_compile_is_enabled_and_keeps_the_user_cache(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -257,12 +225,16 @@ def test_git_state_is_known_only_in_a_checkout(tmp_path: Path) -> None:
     assert read_git_state(tmp_path) == {"commit": clean["commit"], "dirty": True}
 
 
-def test_a_second_deterministic_library_call_is_accepted_after_cuda_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    for _ in range(2):
-        with restore_process_state():
-            build_runtime(config(deterministic=True))
-        assert CUBLAS_WORKSPACE not in os.environ
-        monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+@pytest.mark.parametrize("variables", [{}, {"CUBLAS_WORKSPACE_CONFIG": ":32768:2"}])
+def test_deterministic_mode_is_accepted_after_cuda_has_started(
+    variables: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "environ", variables.copy())
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    with restore_process_state():
+        device_and_precision.configure_determinism(True)
+        assert torch.are_deterministic_algorithms_enabled()
+        assert os.environ == variables
 
 
 def test_recorded_version_is_that_of_the_code_not_of_its_installation(monkeypatch: pytest.MonkeyPatch) -> None:
