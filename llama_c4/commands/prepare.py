@@ -15,7 +15,7 @@ lazy from llama_c4.config.pretrained.hub import forbid_downloads
 lazy from llama_c4.config.schema import RunConfig
 lazy from llama_c4.config.validation.exclusive_keys import EXCLUSIVE_KEYS
 lazy from llama_c4.data.cache import TokenCache
-lazy from llama_c4.data.cache_match import count_usable_sequences
+lazy from llama_c4.data.cache_match import check_evaluation_splits, count_usable_sequences
 lazy from llama_c4.data.preparation.prepare import exit_on_sigterm
 lazy from llama_c4.run.checks.data import compute_budget_multiplier
 lazy from llama_c4.run.checks.estimate import build_run_plan
@@ -53,6 +53,9 @@ def run(args: Namespace) -> int:
         cache_override = f"data.cache_dir={to_hydra_value(config.data.cache_dir)}"
         logger.info(f"evaluate on it: {shlex.join(['llama-c4', 'evaluate', 'RUN', cache_override])}")
     elif not args.verify:
+        cache = TokenCache.open(config.data.cache_dir)
+        if read_overrides(overrides).saved_config is None:  # an exported study's config may lack `evaluation`
+            check_evaluation_splits(cache, config.evaluation, context_length=config.model.context_length)
         train_overrides = _fit_budget_to_cache(minimize_overrides(overrides))
         if _list_launcher_overrides(overrides):
             train_overrides.insert(0, "-m")
@@ -169,7 +172,8 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     if not usable_sequences and cache.train.num_sequences(context_length):  # too small for loader v2's shuffle
         if read_overrides(overrides).saved_config is not None:  # it accepts no group choice; `train` advises
             return overrides
-        overrides = [*overrides, "loader=v1"]
+        overrides = [arg for arg in overrides if not arg.startswith(("loader=", "data.loader="))]
+        overrides.append("loader=v1")
         config = compose_config(overrides)
         usable_sequences = count_usable_sequences(cache, config.data, context_length)
     usable_sequences -= usable_sequences % num_batch_shards
