@@ -5,16 +5,18 @@ import math
 import operator
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 import omegaconf
 from omegaconf import MISSING, DictConfig, ListConfig, OmegaConf
 from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryValue, OmegaConfBaseException
+from omegaconf.resolvers import oc
 
-from llama_c4.config.dotted_keys import get_dotted
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted
+from llama_c4.config.environment_text import fill_references, read_masked
 from llama_c4.config.fields import coerce_value, is_text_key, leaves, list_tagged
 
 _OPERATIONS: dict[object, Callable[..., Any]] = {
@@ -25,16 +27,33 @@ _OPERATIONS: dict[object, Callable[..., Any]] = {
 _MAX_EXPRESSION_LENGTH = 400
 _MAX_MAGNITUDE = 1e30
 _MAX_EXPONENT = 100
+_TARGET_NAMES = ("_target_", "class_path")
+ENVIRONMENT_ERROR = (
+    "this text comes from an environment variable, and the run would store and export it. If it is a secret, read "
+    "os.environ in your class. If it changes the results, pass the text itself."
+)
 
 
 def register_resolver() -> None:
     """Make `${calc:EXPRESSION}` available, unless the application has its own resolver of that name."""
-    if OmegaConf.has_resolver("calc"):
-        return
+    if not OmegaConf.has_resolver("calc"):
+        _register("calc", lambda expression: calculate(str(expression)))
+
+
+def _register(name: str, resolver: Callable[..., Any]) -> None:
     # OmegaConf 2.4 deprecates `register_new_resolver`, but in 2.3 `register_resolver` is an older, deprecated API.
     is_old = omegaconf.__version__.startswith("2.3.")
-    register = OmegaConf.register_new_resolver if is_old else OmegaConf.register_resolver
-    register("calc", lambda expression: calculate(str(expression)))
+    register: Any = OmegaConf.register_new_resolver if is_old else OmegaConf.register_resolver
+    register(name, resolver, replace=True)
+
+
+@contextmanager
+def _mask_environment() -> Iterator[None]:
+    _register("oc.env", read_masked)
+    try:
+        yield
+    finally:
+        _register("oc.env", oc.env)
 
 
 def calculate(expression: str) -> float:
@@ -75,7 +94,7 @@ def calculate(expression: str) -> float:
 def resolve_settings(
     config: DictConfig, names: Iterable[str] | None = None, prefix: str = ""
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """Convert a config to nested dictionaries.
+    """Convert a config to nested dictionaries. An observer's arguments only refer to text from the environment.
 
     Args:
         config: The config, or one of its sections.
@@ -85,6 +104,46 @@ def resolve_settings(
     Returns:
         The resolved settings, and dotted key → reason for each setting that could not be resolved.
     """
+    tree, unresolved = _resolve_section(config, names, prefix)
+    callback_names = [name for name in tree if tree[name] and f"{prefix}{name}".partition(".")[0] == "callbacks"]
+    if callback_names:
+        with _mask_environment():
+            masked, _ = _resolve_section(config, callback_names, prefix)
+        _insert_references(tree, masked)
+    return tree, unresolved
+
+
+def _insert_references(values: dict[str, Any], masked: Mapping[str, Any]) -> None:
+    """Replace values by their masked forms, except in a training callback, whose recipe needs the values."""
+    if _convert_interpolated("affects_training", values.get("affects_training")):
+        return
+    for name in masked.keys() & values.keys():
+        if isinstance(values[name], dict) and isinstance(masked[name], dict):
+            _insert_references(values[name], masked[name])
+        elif not name.endswith(_TARGET_NAMES) and map_text(masked[name], fill_references) == values[name]:
+            values[name] = masked[name]
+
+
+def list_environment_errors(config: DictConfig, tree: Mapping[str, Any]) -> list[str]:
+    """List an error for each argument of a class that has text from the environment in the resolved `tree`."""
+    if "oc.env" not in str(config):
+        return []
+    with _mask_environment():
+        masked = flatten_keys(_resolve_section(config, tree, "")[0])
+    values = flatten_keys(tree)
+    sections = tuple(key.rpartition(".")[0] + "." for key in values if key.endswith(_TARGET_NAMES) and values[key])
+    errors = []
+    for key, value in values.items():
+        is_argument = key.startswith(sections) and key not in leaves() and not key.endswith(_TARGET_NAMES)
+        if is_argument and masked.get(key, value) != value:
+            written = select_unresolved(config, key)  # None below an interpolated section
+            errors.append(f"{key}={written or '${…}'}: {ENVIRONMENT_ERROR}")
+    return errors
+
+
+def _resolve_section(
+    config: DictConfig, names: Iterable[str] | None, prefix: str
+) -> tuple[dict[str, Any], dict[str, str]]:
     tree: dict[str, Any] = {}
     unresolved: dict[str, str] = {}
     raw_values = dict(config.items_ex(resolve=False))
@@ -101,7 +160,7 @@ def resolve_settings(
             is_interpolation = name in raw_values and OmegaConf.is_interpolation(config, name)
             value = config[name]
             if isinstance(value, DictConfig):
-                tree[name], nested_unresolved = resolve_settings(value, prefix=f"{key}.")
+                tree[name], nested_unresolved = _resolve_section(value, None, f"{key}.")
                 unresolved |= nested_unresolved
             elif value is None and is_interpolation and (source := _find_null_source(config, name, key)):
                 unresolved[key] = f"it interpolates {source}, which is null. Set {source}=VALUE."

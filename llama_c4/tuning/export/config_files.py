@@ -41,12 +41,10 @@ class ConfigFiles:
 
     Attributes:
         problems: Why the exported files may not give the stored configs.
-        environment_keys: The settings whose exported text came from an environment variable.
     """
 
     def __init__(self, study: ComposedStudy) -> None:
         self.problems: set[str] = set()
-        self.environment_keys: set[str] = set()
         self._files: dict[Path, LoadedFile] = {}  # by their paths below a config directory
         self._saved_config: Path | None = None
         self._groups = set(group_choices())
@@ -89,8 +87,6 @@ class ConfigFiles:
                 first_result = self._paths.setdefault((key, str(value)), result)
                 if first_result != result and not key.startswith(("data.", "logging.")):  # the script sets the data
                     self.problems.add(f"{key} gives several paths, but its exported config has only the first")
-            elif "${oc.env:" in str(value) and isinstance(exported, str):
-                self.environment_keys.add(key)
 
     def _add_files(self, template: Template) -> list[LoadedFile]:
         """Add and return the user's files that a template selects. Raises UserError if they cannot be composed."""

@@ -72,8 +72,6 @@ def export_study(folder: Path, to: Path) -> int:
 
     if not results.is_finished:
         logger.warning("the study is unfinished, and its export has only the results so far")
-    for key in sorted(config_files.environment_keys):
-        logger.warning(f"{key} is exported with its value from an environment variable; check that it is no secret")
     for warning in _list_warnings(problems, repetition):
         logger.warning(escape_control_characters(warning))
     logger.info("`llama-c4 report` and `plot` read it like the study. To repeat the study:")

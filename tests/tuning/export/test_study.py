@@ -226,13 +226,13 @@ def test_script_stops_before_it_trains_other_code(lab, monkeypatch):
     assert main(["prepare", "--config-path", "prepare-1.yaml"]) == main(["resume", "study"]) == 0
 
 
-def test_text_from_an_environment_variable_is_reported(lab, monkeypatch, capsys):
+def test_text_from_an_environment_variable_is_not_exported(lab, monkeypatch):
     write_config_files(monkeypatch)
-    monkeypatch.setenv("MY_TABLE", "table")
+    monkeypatch.setenv("MY_TABLE", "q81LmKw0")
     callback = ["+callbacks.t._target_=table_callback.Table", "+callbacks.t.file=${oc.env:MY_TABLE}"]
     assert lab.start(*callback, "--no-speedup") == 0
     export()
-    assert "callbacks.t.file is exported with its value from an environment variable" in capsys.readouterr().err
+    assert not any(b"q81LmKw0" in file.read_bytes() for file in Path("shared").rglob("*") if file.is_file())
 
 
 def test_path_that_differs_between_arms_is_reported(lab, monkeypatch, capsys):

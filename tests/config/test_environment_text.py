@@ -1,0 +1,86 @@
+"""A class's stored argument never has text from the environment. Numbers and paths stay."""
+
+import pytest
+from omegaconf import OmegaConf
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.stored import parse_config, to_yaml
+from llama_c4.run.checks.new_runs import check_new_runs
+from llama_c4.run.compose import compose_config
+from llama_c4.run.missing_outputs import list_missing_outputs
+from llama_c4.run.preparation import run_preparation
+
+TOKEN = "Zk3PqR9vX2mT"
+REFERENCE = "${oc.env:HOOK}"
+OBSERVER = ["model=tiny", "+callbacks.chat._target_=builtins.dict"]
+
+
+@pytest.fixture(autouse=True)
+def _environment(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOOK", TOKEN)
+
+
+def compose_hook(value, *overrides):
+    return compose_config([*OBSERVER, f"+callbacks.chat.hook={value}", *overrides])
+
+
+@pytest.mark.parametrize(
+    ("value", "stored"),
+    [
+        ("'Bearer ${oc.env:HOOK}'", f"Bearer {REFERENCE}"),
+        ("[a,{b:${oc.env:HOOK}}]", ["a", {"b": REFERENCE}]),
+        ("{_target_:builtins.dict,key:${oc.env:HOOK}}", {"_target_": "builtins.dict", "key": REFERENCE}),
+        ("'${oc.env:${vars.name}}'", REFERENCE),
+        ("${vars.token}", REFERENCE),
+        ("'${oc.decode:${oc.env:HOOK,null}}'", REFERENCE),
+        ("'${oc.env:NO_SUCH_VARIABLE,quiet}'", "quiet"),
+    ],
+)
+def test_observer_stores_a_reference(value, stored):
+    config = compose_hook(value, "+vars.name=HOOK", f"+vars.token={REFERENCE}")
+    assert config.callbacks["chat"].init_args == {"hook": stored}
+    assert not config.run.overruled
+    assert parse_config(to_yaml(config), source="toy") == config
+    assert OmegaConf.create({"a": REFERENCE}).a == TOKEN  # the application's own configs still resolve
+
+
+@pytest.mark.parametrize(
+    ("text", "stays"), [("5", True), ("true", True), ("/tmp/absent", True), ("..", True), (f"/hooks/{TOKEN}", False)]
+)
+def test_numbers_and_paths_stay(text, stays, monkeypatch):
+    monkeypatch.setenv("HOOK", text)
+    assert compose_hook(REFERENCE).callbacks["chat"].init_args["hook"] == (text if stays else REFERENCE)
+    assert bool(compose_hook(REFERENCE, "+callbacks.chat.affects_training=true").run.overruled) != stays
+
+
+def test_override_of_a_stored_config_stores_a_reference():
+    config = parse_config(to_yaml(compose_hook("a")), [f"callbacks.chat.init_args.hook={REFERENCE}"], source="toy")
+    assert config.callbacks["chat"].init_args == {"hook": REFERENCE}
+
+
+@pytest.mark.parametrize(
+    ("key", "overrides"),
+    [
+        ("callbacks.chat.key", [*OBSERVER, "+callbacks.chat.affects_training=true"]),
+        ("aux_losses.z.key", ["+aux_losses.z._target_=builtins.dict"]),
+        ("optim.key", ["optim._target_=torch.optim.SGD"]),
+    ],
+)
+def test_class_in_the_recipe_is_refused_only_in_a_new_run(key, overrides):
+    config = compose_config([*overrides, f"+{key}=[{REFERENCE}]"])
+    (error,) = config.run.overruled
+    assert error.startswith(f"{key}=") and "os.environ" in error and TOKEN not in error
+    check_new_runs([config], [False])
+    assert TOKEN in to_yaml(config)  # a stored run keeps its identity
+
+
+def test_new_cache_of_a_class_with_such_text_is_refused():
+    config = compose_config(["model=tiny", "data._target_=builtins.dict", f"+data.key={REFERENCE}"])
+    with pytest.raises(ConfigError, match=r"data\.key=.*os\.environ"):
+        run_preparation(config, verify=False)
+
+
+def test_run_that_has_stored_the_text_has_the_same_observer():
+    assert not list_missing_outputs(compose_hook(TOKEN), compose_hook(REFERENCE))
+    assert list_missing_outputs(compose_hook("other"), compose_hook(REFERENCE))
