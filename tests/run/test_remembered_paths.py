@@ -19,6 +19,7 @@ from llama_c4.run.sources.rules import check_inherited_paths
 PARENT = Path("outputs/parent")
 CHILD = Path("outputs/child")
 CHECKPOINT_TIME = 1_000_000
+START_TIME = CHECKPOINT_TIME - 100
 BRANCH_UPDATE = 4
 
 
@@ -142,21 +143,25 @@ def test_an_observer_that_remembers_its_folder_is_left_to_start_afresh(config):
 # --- a branch ---------------------------------------------------------------------------------------------------------
 
 
-def branch(config, *names, parent=PARENT, folder=CHILD, **status):
-    """Branch from a run that was trained in `PARENT` and is now in `parent`. Return the new paths and the log."""
+def branch(config, *names, parent=PARENT, folder=CHILD, changes=None, **status):
+    """Branch from a run that was trained in `PARENT` and is now in `parent`. Return the new paths or the error."""
     write_status(parent, **status)
     folder.mkdir(exist_ok=True)
     state_file = parent / "checkpoints/epoch-0002/state.pt"
     write_file(state_file)
+    write_file(parent / "config.yaml", START_TIME)
+    callback = CallbackConfig(class_path="mine.Best", init_args={}, affects_training=True)
+    config = apply_settings(config, {"callbacks": {"mine": callback, "other": callback}})
     source = SimpleNamespace(
         config=place(config, PARENT),
         origin=SimpleNamespace(source=str(parent), path=str(parent.absolute()), update=BRANCH_UPDATE),
         weights=SimpleNamespace(checkpoint=SimpleNamespace(state_file=state_file)),
     )
     state = remember([str(PARENT / name) for name in names], PARENT.absolute())
-    log = []
-    inherited = inherit_remembered_files(state, source, place(config, folder), log.append)
-    return recall(inherited), log
+    try:
+        return recall(inherit_remembered_files(state, source, apply_settings(place(config, folder), changes or {}))), ""
+    except CheckpointError as error:
+        return [], str(error)
 
 
 def list_files(folder):
@@ -164,18 +169,18 @@ def list_files(folder):
 
 
 def test_a_branch_gets_only_the_remembered_files_and_subfolders_of_its_callbacks(config):
-    copied = ["best.pt", "checkpoints/best.pt", "own/deep/a.txt"]
+    copied = ["best.pt", "checkpoints/best.pt", "own/deep/a.txt", "far/deep/b.txt"]
     for name in (*copied, "unknown.txt", "metrics.jsonl", "final.pt"):
         write_file(PARENT / name)
     (PARENT / "empty").mkdir()
-    names = [".", "best.pt", "checkpoints/best.pt", "own", "empty", "metrics.jsonl", "final.pt"]
-    paths, log = branch(config, *names)
+    names = [".", "best.pt", "checkpoints/best.pt", "own", "far/deep/b.txt", "empty", "metrics.jsonl", "final.pt"]
+    paths, error = branch(config, *names)
     assert paths == [str(CHILD / name) for name in names]
-    assert list_files(CHILD) == copied
+    assert list_files(CHILD) == sorted(copied)
     assert (CHILD / "empty").is_dir()
     assert (CHILD / "best.pt").read_text() == "best.pt"
     assert not (CHILD / "best.pt").samefile(PARENT / "best.pt")
-    assert not log
+    assert not error
 
 
 @pytest.mark.parametrize(
@@ -189,24 +194,55 @@ def test_a_branch_gets_only_the_remembered_files_and_subfolders_of_its_callbacks
 )
 def test_a_newer_file_is_copied_only_if_the_parent_has_ended_at_the_branch(config, state, update, is_copied):
     write_file(PARENT / "best.pt", CHECKPOINT_TIME + 1)
-    _, log = branch(config, "best.pt", state=state, update=update)
+    _, error = branch(config, "best.pt", state=state, update=update)
     assert (CHILD / "best.pt").exists() == is_copied
-    assert bool(log) != is_copied
+    assert bool(error) != is_copied
 
 
-def test_one_warning_counts_the_missing_files(config):
-    _, (warning,) = branch(config, "a.pt", "b.pt", "c.pt")
-    assert "a.pt, and 2 more:" in warning
-    _, (warning,) = branch(config, "a.pt")
-    assert "a.pt:" in warning
+def test_a_missing_file_stops_a_branch_unless_the_parent_has_ended_there(config):
+    _, error = branch(config, "a.pt")
+    assert "state_dict of mine" in error and "a.pt" in error and "run.code_change=accept" in error
+    assert not branch(config, "a.pt", update=BRANCH_UPDATE)[1]
+
+
+def test_the_file_of_a_callback_that_restarts_does_not_stop_a_branch(config):
+    same = CallbackConfig(class_path="mine.Best", init_args={}, affects_training=True)
+    changed = CallbackConfig(class_path="mine.Best", init_args={"rate": 1}, affects_training=True)
+    assert not branch(config, "a.pt", changes={"callbacks": {"mine": changed, "other": same}})[1]
+    assert not branch(config, "a.pt", changes={"callbacks": {"other": same}})[1]
+    assert branch(config, "a.pt", changes={"callbacks": {"mine": same, "other": changed}})[1]
+
+
+@pytest.mark.parametrize(
+    ("name", "is_refused"),
+    [
+        ("kept/best.pt", True),
+        ("kept", True),
+        ("data/table.txt", False),
+        ("data", False),
+        ("none", False),
+        ("", False),
+    ],
+)
+def test_a_place_outside_the_run_folder_stops_a_branch_if_the_parent_has_written_it(config, name, is_refused):
+    write_file(Path("outputs/data/table.txt"), START_TIME - 1)
+    for file in ("kept/best.pt", "data/notes.txt"):
+        write_file(Path("outputs", file), START_TIME + 1)
+    assert bool(branch(config, f"../{name}")[1]) == is_refused
+
+
+def test_the_start_of_a_copied_parent_is_read_from_its_first_attempt(config):
+    write_file(Path("outputs/best.pt"), 2)
+    assert not branch(config, "../best.pt")[1]
+    (PARENT / "lineage.jsonl").write_text(json.dumps({"time": "1970-01-01T00:00:00+0000"}) + "\n")
+    assert branch(config, "../best.pt")[1]
 
 
 def test_a_remembered_checkpoint_stops_a_branch_unless_it_is_absent_or_accepted(config):
-    with pytest.raises(CheckpointError, match="epoch-0002"):
-        branch(config, "checkpoints/epoch-0002")
-    branch(config, "checkpoints/epoch-0003")
-    branch(config, "checkpoints")
-    branch(apply_settings(config, {"run.code_change": "accept"}), "checkpoints/epoch-0002")
+    assert "epoch-0002" in branch(config, "checkpoints/epoch-0002")[1]
+    assert not branch(config, "checkpoints/epoch-0003")[1]
+    assert not branch(config, "checkpoints")[1]
+    assert not branch(config, "checkpoints/epoch-0002", changes={"run.code_change": "accept"})[1]
     assert list_files(CHILD) == []
 
 

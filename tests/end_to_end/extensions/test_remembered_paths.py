@@ -40,6 +40,10 @@ class Best:
         torch.save(next(run.model.parameters()).data, file)
         self.kept = eval(self.remember)
 
+class ObservesBest(Best):
+    def on_update_end(self, run):
+        pass
+
 class WithStateDict(Best):
     def state_dict(self):
         return {"kept": str(self.kept)}
@@ -155,7 +159,6 @@ def test_a_branch_has_its_own_copy_of_a_remembered_file(project, kind):
     scratch = project.train("scratch", *KINDS[kind], *CONSTANT)
     assert read_loss(child) == read_loss(scratch)
     assert list_best(child) == list_best(scratch) == ["best-8-0.pt"]
-    assert not find_log_lines(child, "no copy")
 
 
 @pytest.mark.slow
@@ -257,11 +260,36 @@ def test_a_branch_on_two_ranks_leaves_the_parent_unchanged(project):
     assert list_best(child) == ["best-8-0.pt", "best-8-1.pt"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("trains", "arguments", "ranks"),
+    [
+        (False, {}, 1),
+        (True, {}, 1),
+        (False, {"remember": "{str(file): [1]}", "recall": "min(kept)"}, 1),
+        (True, {"remember": "file.parent", "recall": "next(kept.glob('*.pt'))"}, 1),
+        (False, {}, 2),
+        (True, {"remember": "file if run.rank else None"}, 2),
+    ],
+    ids=["observer", "training", "key", "folder", "observer on two ranks", "only rank 1"],
+)
+def test_a_branch_leaves_the_parents_files_outside_its_folder_unchanged(project, trains, arguments, ranks):
+    target = "mine.Best" if trains else "mine.ObservesBest"
+    overrides = use(target, trains=trains, place="Path('checkpoints', f'{run.step}')", **arguments)
+    overrides += [f"runtime.processes={ranks}", "training.micro_batch_size=1"]
+    parent = project.train("parent", *overrides, *CONSTANT, "training.total_updates=2")
+    before = read_files(parent) | read_files(Path("checkpoints"))
+    child = branch(project, "child", parent, 6, *overrides, code=2 if trains else 0)
+    assert {file: file.read_bytes() for file in before} == before
+    assert find_log_lines(child, "callbacks.mine.kept names" if trains else "starts afresh")
+
+
 def test_a_file_that_is_newer_than_the_checkpoint_is_not_copied(project):
     overrides = use("mine.Overwrites", trains=True)
     parent = project.train("parent", *overrides, *CONSTANT, KEEP_CHECKPOINTS)
-    child = branch(project, "child", parent / "checkpoints/epoch-0001", 4, *overrides)
-    assert find_log_lines(child, "no copy of")
+    branch(project, "child", parent / "checkpoints/epoch-0001", 4, *overrides, code=2)
+    assert "callbacks.mine.file names" in project.lab.output
+    child = branch(project, "child", parent / "checkpoints/epoch-0001", 4, *overrides, "run.code_change=accept")
     assert [(folder / "own/step.txt").read_text() for folder in (parent, child)] == ["8", "4"]
 
 
