@@ -24,6 +24,7 @@ from llama_c4.run.cache_layout import LAYOUT_COMMENT, format_layout_comment, for
 from llama_c4.run.published.cleaning import clean
 from llama_c4.run.published.repeat import add_input, is_local, list_versions, read_snapshots, set_split_sizes
 from llama_c4.runtime.user_code.main_module import MAIN
+from llama_c4.runtime.user_code.private_files import is_private
 from llama_c4.runtime.user_code.snapshot import list_targets, take_snapshots
 from llama_c4.storage.checkpoint.paths import CONFIG_FILE, REPEAT_SCRIPT, SEARCH_FILE, TOKENIZER_FILE
 from llama_c4.storage.package_edits import read_package_edits
@@ -148,6 +149,9 @@ def _write_modules(
                     limits.append(f"{clean(arm)} has not started, and needs {target}, which the export could not find")
 
     for name, source in sources.items():
+        if is_private(name, study.folder):
+            limits.append(f"repeating the study needs your own {name}, which its author's Git ignores")
+            continue
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(source)
         if name.startswith("llama_c4/"):  # the working directory cannot add a module to a package

@@ -1,0 +1,34 @@
+"""Keep the modules that Git ignores, such as `keys.py`, out of exports."""
+
+from functools import cache
+from pathlib import Path
+
+from llama_c4.log import get_logger
+from llama_c4.runtime.code_version import run_git
+from llama_c4.runtime.process_state import undo_after_call
+from llama_c4.runtime.user_code.modules import find_modules, get_module_name
+
+logger = get_logger(__name__)
+
+_ANY_MODULE = "any.module.py"
+"""No module can have this name, so Git ignores it only together with the whole import root."""
+
+
+def is_private(file: str, folder: Path) -> bool:
+    """Check whether an export omits a recorded file, such as `models/keys.py`, of the run or study in a folder."""
+    top = next(find_modules(get_module_name(file)), None)
+    location = top and (top.folders[0] if top.folders else top.file)
+    import_root = Path(location).absolute().parent if location else Path.cwd()
+    # The export may be started outside the project.
+    project_roots = [parent for parent in folder.absolute().parents if (parent / file).is_file()]
+    return any(_is_ignored(file, root) for root in (import_root, *project_roots))
+
+
+@cache  # an export asks once for each run
+def _is_ignored(file: str, root: Path) -> bool:
+    undo_after_call(_is_ignored.cache_clear)
+    ignored = run_git(root, "check-ignore", "--", file, _ANY_MODULE)
+    if ignored is None or _ANY_MODULE in ignored:
+        return False
+    logger.warning(f"the export omits {file}, which Git ignores. If it has no secret, add it with `git add --force`.")
+    return True

@@ -1,0 +1,58 @@
+"""An export omits a module that Git ignores, unless Git ignores its whole import root."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from llama_c4.runtime.user_code.private_files import is_private
+from tests.user_project import open_project
+
+RUN = Path("outputs/run")
+
+
+@pytest.fixture
+def project(tmp_path):
+    with open_project(tmp_path / "project") as project:
+        for file in ("keys.py", "vault/__init__.py", "vault/keys.py", "public.py"):
+            project.write(file, "")
+        yield project
+
+
+def start_git(folder, ignored):
+    subprocess.run(["git", "init", "-q", folder], check=True)
+    Path(folder, ".gitignore").write_text(ignored)
+
+
+@pytest.mark.parametrize("file", ["keys.py", "vault/keys.py", "deleted/keys.py"])
+def test_ignored_module_is_private_and_named_once(project, file, caplog):
+    start_git(".", "keys.py")
+    assert is_private(file, RUN) and is_private(file, RUN)
+    assert not is_private("public.py", RUN)
+    assert caplog.text.count(f"omits {file}") == 1
+
+
+def test_export_from_another_directory_finds_the_project_above_the_run(project, monkeypatch):
+    start_git(".", "keys.py")
+    monkeypatch.chdir("..")
+    assert is_private("keys.py", project.path / RUN)
+
+
+def test_module_that_was_added_by_force_is_exported(project):
+    start_git(".", "keys.py")
+    subprocess.run(["git", "add", "--force", "keys.py"], check=True)
+    assert not is_private("keys.py", RUN)
+
+
+def test_module_of_an_ignored_import_root_is_exported(project):
+    start_git("..", "project/")
+    assert not is_private("keys.py", RUN)
+
+
+@pytest.mark.parametrize("has_program", [True, False])
+def test_module_is_exported_without_git(project, has_program, monkeypatch):
+    Path(".gitignore").write_text("keys.py")
+    if not has_program:
+        start_git(".", "keys.py")
+        monkeypatch.setenv("PATH", "")
+    assert not is_private("keys.py", RUN)
