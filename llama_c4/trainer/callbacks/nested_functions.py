@@ -9,12 +9,26 @@ from collections.abc import Iterable, Mapping
 from types import CodeType, FunctionType
 from typing import Any
 
+from torch.optim import swa_utils
+
 from llama_c4.runtime.user_code.running_source import describe_bytecode, walk_code
 
 Namespaces = dict[CodeType, dict[str, Any]]
 """Code → its global variables."""
 _COMPREHENSION = re.compile(r"<(list|dict|set)comp>\.")
 """Checkpoints from Python 3.11 have these scopes in their names."""
+AVERAGES = {name: getattr(swa_utils, name) for name in swa_utils.__all__ if name.endswith("_avg_fn")}
+
+
+def describe_average(value: Any) -> dict[str, Any] | None:
+    """Describe a result of one of `AVERAGES`, such as `get_ema_multi_avg_fn(0.9)`. Return None for any other value."""
+    function = vars(value).get("__wrapped__") if isinstance(value, FunctionType) else None  # by `torch.no_grad`
+    if not isinstance(function, FunctionType) or function.__globals__ is not vars(swa_utils):
+        return None
+    name = function.__qualname__.partition(".")[0]
+    cells = [cell.cell_contents for cell in function.__closure__ or ()]
+    has_only_numbers = all(type(cell) in (int, float) for cell in cells)
+    return {"average": name, "arguments": cells} if name in AVERAGES and has_only_numbers else None
 
 
 def describe_function(function: FunctionType) -> dict[str, Any]:

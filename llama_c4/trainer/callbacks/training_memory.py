@@ -40,6 +40,7 @@ NO_MEMORY: State = {
 }
 ACCEPT_HINT = "To continue with what on_train_start has made instead, add run.code_change=accept."
 NEW_RUN_HINT = "Train again with another run.name; training.init_from takes only the weights."
+LATE_HINT = "If training changes it, as it does an average, create it in on_train_start."
 _ITERATOR_HINT = "create it again in load_state_dict, from what state_dict has saved."
 
 
@@ -78,6 +79,9 @@ class TrainingMemory:
         """Return this rank's part `memory` of a checkpoint, and the result of `list_obstacles`."""
         for key in self.owners:
             self._edits.record_hooked_modules(key, self._hooks.list_tables(key))
+        for target, value in self._edits.list_unseen_edits().items():
+            if not self._memory.take({format_path(target): value}).obstacles:  # it may be a cache, so never refuse
+                self._edits.writers[target].update(self.owners)
         snapshot = self._take_snapshot()
         obstacles = self._list_late_hooks() | self._list_lost_values(snapshot)
         awaited = {key: self._hash_new_modules(snapshot, key) for key in self.owners}
@@ -160,7 +164,7 @@ class TrainingMemory:
 
     def start(self) -> None:
         """Describe the objects as `on_train_start` has left them."""
-        self._memory.start(self.list_roots())
+        self._memory.start(self.list_roots(), self._edits.start_contents())
 
     def restore(self, saved: State, continuing: Collection[str], *, is_same_run: bool) -> None:
         """Restore what only continuing owners have written or hold, after `start`.
@@ -237,7 +241,7 @@ class TrainingMemory:
         if paths and not accepts_others:
             raise TrainingError(
                 f"{paths[0]}: a checkpoint cannot hold this module, and the first update after the resume has not "
-                f"loaded the same one again. {ACCEPT_HINT}"
+                f"loaded the same one again. {LATE_HINT} {ACCEPT_HINT}"
             )
         self._awaited_modules = {}
         return paths

@@ -1,0 +1,102 @@
+"""Find the attributes of a model or an optimizer that callbacks edit in place, as in `model.scales[0] = 0.3`."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from llama_c4.trainer.callbacks.fingerprints import fingerprint, omit_versions, summarize_values
+from llama_c4.trainer.callbacks.object_parts import list_contents
+
+_MAX_WATCHED_PARTS = 100
+_MAX_WATCHED_BYTES = 4096
+"""Each call compares only so many parts of an attribute, and only such small arrays. A checkpoint compares all."""
+
+
+class AttributeContents[Key]:
+    """Compares the contents of attributes, which each method gets as a mapping from a key to the value."""
+
+    def __init__(self, attributes: Mapping[Key, Any], run_objects: Iterable[Any]) -> None:
+        """Describe the attributes before `on_train_start`. Their contents end at the `run_objects`."""
+        self._closed_ids = set(map(id, run_objects))
+        self._initial = self._describe_values(attributes)
+        self._empty_dicts = {key for key, value in attributes.items() if isinstance(value, dict) and not value}
+        self._is_started = False
+        self._started_parts: dict[Key, list[Any]] = {}
+        self._started_values: dict[Key, list[Any]] = {}
+        self._edited_at_start: set[Key] = set()
+        self._latest_parts: dict[Key, list[Any]] = {}
+        self._written_by_passes: set[Key] = set()  # statistics and caches
+
+    def _describe_parts(self, attributes: Mapping[Key, Any], alive: list[Any] | None = None) -> dict[Key, list[Any]]:
+        """Describe the first parts without waiting for a device. `alive` gets them, so that no id is reused."""
+        descriptions = {}
+        for identity, value in _index_by_id(attributes).items():
+            items = list_contents(value, self._closed_ids, _MAX_WATCHED_PARTS)
+            arrays = [item for item in items if isinstance(item, np.ndarray) and item.nbytes <= _MAX_WATCHED_BYTES]
+            descriptions[identity] = [*fingerprint(items), *(array.tobytes() for array in arrays)]
+            if alive is not None:
+                alive.append(items)
+        return {key: descriptions[id(value)] for key, value in attributes.items()}
+
+    def _describe_values(self, attributes: Mapping[Key, Any]) -> dict[Key, list[Any]]:
+        """Describe all parts, with checksums of the tensors and arrays. Waits for the device."""
+        descriptions = {}
+        for identity, value in _index_by_id(attributes).items():
+            items = list_contents(value, self._closed_ids, None)
+            digests = [hash(item.tobytes()) for item in items if isinstance(item, np.ndarray)]
+            checksums = [summary.tolist() for summary in summarize_values(items, is_complete=True).values()]
+            descriptions[identity] = [*omit_versions(fingerprint(items)), *digests, *checksums]
+        return {key: descriptions[id(value)] for key, value in attributes.items()}
+
+    def start(self, attributes: Mapping[Key, Any], modules: Iterable[Any]) -> None:
+        """Describe the attributes as `on_train_start` has left them, with the modules that the model now has."""
+        self._closed_ids.update(map(id, modules))
+        self._is_started = True
+        self._started_parts = self._describe_parts(attributes)
+        self._started_values = self._describe_values(attributes)
+        self._latest_parts = dict(self._started_parts)
+        for key in attributes.keys() & self._initial.keys():
+            items = list_contents(attributes[key], self._closed_ids, _MAX_WATCHED_PARTS)
+            is_cache = key in self._empty_dicts and any(isinstance(item, Tensor) for item in items)
+            if self._started_values[key] != self._initial[key] and not is_cache:  # a callback's pass may fill it
+                self._edited_at_start.add(key)
+
+    def notice_restored(self, key: Key) -> None:
+        """Keep a resume's change of an attribute from counting as that of a forward pass."""
+        self._latest_parts.pop(key, None)
+
+    @contextmanager
+    def watch(self, attributes: Mapping[Key, Any]) -> Iterator[list[Key]]:
+        """Enclose a callback's code. The list then has the attributes that it has edited, if it follows `start`."""
+        attributes = attributes if self._is_started else {}
+        alive: list[Any] = []
+        before = self._describe_parts(attributes, alive)
+        self._written_by_passes.update(key for key in before if before[key] != self._latest_parts.get(key, before[key]))
+        edited: list[Key] = []
+        yield edited
+        self._latest_parts = self._describe_parts(attributes)
+        edited += [key for key in before if before[key] != self._latest_parts[key]]
+
+    def list_unseen_changes(self, attributes: Mapping[Key, Any], hooked: Collection[Key]) -> list[Key]:
+        """List the changed attributes whose change `watch` cannot see, or which a callback's hook can reach."""
+        parts = self._describe_parts(attributes)
+        values = self._describe_values(attributes)
+        unseen = [key for key in attributes if key in hooked or parts[key] == self._started_parts.get(key)]
+        for key in hooked:  # since the latest call; `TrainingCalls` decides whether a hook changes the model
+            if parts[key] != self._latest_parts.get(key, parts[key]) or key not in self._started_parts:
+                self._written_by_passes.add(key)
+        return [key for key in unseen if values[key] != self._started_values.get(key)]
+
+    def list_lasting_edits(self, attributes: Mapping[Key, Any], edited: Collection[Key]) -> list[Key]:
+        """List the edited attributes that differ from a newly built model's, unless the passes write them too."""
+        keys = self._edited_at_start.union(edited) - self._written_by_passes
+        values = self._describe_values({key: value for key, value in attributes.items() if key in keys})
+        return [key for key in values if values[key] != self._initial.get(key)]
+
+
+def _index_by_id(attributes: Mapping[Any, Any]) -> dict[int, Any]:
+    """List each value once. Many modules share a config."""
+    return {id(value): value for value in attributes.values()}
