@@ -114,6 +114,13 @@ def test_no_curve_averages_over_corpora(tmp_path):
     assert sorted(finals) == pytest.approx([3.0, 3.5], abs=0.002)
 
 
+def test_each_corpus_has_a_panel_with_its_name(tmp_path):
+    for name in ("news", "code"):
+        plant(tmp_path, f"model=20m data=files data.files={name}.txt", {0.002: 3.5}, seeds=(1,))
+    panels = {series.panel for series in chart_folders([tmp_path], PlotRequest(x="tokens")).series}
+    assert sorted("news" in panel for panel in panels) == sorted("code" in panel for panel in panels) == [False, True]
+
+
 def test_rivals_that_are_not_shown_count_for_the_bars(tmp_path):
     plant_noisy(tmp_path, LAYOUTS["two sizes"])
     assert_bars_equal_report(tmp_path, 2, x="tokens", hue="parameters")
