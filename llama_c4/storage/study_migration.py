@@ -34,6 +34,15 @@ def read_unrecorded_interaction_error(study: Path) -> float:
         return 0.003 if search.get("interactions") else 0.0
 
 
+def read_baseline_arm(study: Path) -> str | None:
+    """Read the name of a study's first arm. Version 0.9 lists the arms once, and later ones for each stage."""
+    with _open_json(study / SEARCH_FILE) as stored:
+        arms = [arm["name"] for arm in stored.get("arms", ())]
+        for stage in stored.get("stages", {}).values():
+            arms += stage["axes"]
+        return next(iter(arms), None)
+
+
 def convert_runs(study: Path, estimate_error: ErrorEstimator | None) -> list[dict[str, Any]]:
     """List the fields of each `RunEntry`; empty for a study in today's format. Raises CheckpointError if corrupt."""
     search_file = study / SEARCH_FILE

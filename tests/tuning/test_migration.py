@@ -12,6 +12,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.paths import make_folders
+from llama_c4.storage.study_migration import read_baseline_arm
 from tests.blank_figures import skip_figures
 from tests.tuning.micro_study import read_arrays, read_losses, tune
 
@@ -39,6 +40,10 @@ def folder(micro_cache, tmp_path):
 
 def list_runs(folder):
     return {f"{Path(run).parts[0]}/{run.rpartition('-')[2]}" for run in read_losses(folder)}
+
+
+def test_baseline_is_read(folder):
+    assert read_baseline_arm(folder) == "baseline"
 
 
 def test_status_writes_nothing(folder):

@@ -1,0 +1,22 @@
+"""`compare` of a study's runs has the study's baseline, and so the sign of its report."""
+
+import csv
+
+import pytest
+
+from llama_c4.commands.main import main
+from tests.tiers import slow_after_first_case
+
+
+def list_rivals(capsys, *arguments):
+    capsys.readouterr()
+    assert main(["compare", "study/confirm", "--format", "csv", *arguments]) == 0
+    rows = csv.DictReader(capsys.readouterr().out.splitlines())
+    return {row["recipe"] for row in rows if row["difference"]}
+
+
+@slow_after_first_case
+@pytest.mark.parametrize("sizes", [[], ["model.hidden_size=16,32"]], ids=["one size", "two sizes"])
+def test_default_reference_is_the_studys_baseline(lab, capsys, sizes):
+    assert lab.start(*sizes, "--arm", "zebra=", "--arm", "ant=optim.beta1=0.8", "--no-speedup") == 0
+    assert list_rivals(capsys) == list_rivals(capsys, "--baseline", "zebra") != list_rivals(capsys, "--baseline", "ant")
