@@ -620,6 +620,19 @@ def test_an_edit_of_an_observer_stops_a_campaign_until_a_printed_fix(campaign, t
         campaign("first", **options)  # without the observer
 
 
+def test_other_arguments_of_an_observer_stop_a_campaign_until_they_are_accepted(campaign, tmp_path, capsys):
+    options = {"rates": RATES[:1], "num_stages": 1}
+    callback = "+callbacks.size._target_=norms.Norm"
+    with open_project(tmp_path / "project") as project:
+        os.chdir(tmp_path)
+        project.write("norms.py", "class Norm:\n    def __init__(self, p): ...\n    def on_train_end(self, run): ...\n")
+        campaign("first", callback, "+callbacks.size.p=2", **options)
+        campaign("first", callback, "+callbacks.size.p=2", "logging.log_every=1", **options)
+        campaign("first", callback, "+callbacks.size.p=1", exit_code=2, **options)
+        assert re.search("(?s)run.on_finished=skip.*--folder", capsys.readouterr().err)
+        campaign("first", callback, "+callbacks.size.p=1", "run.on_finished=skip", **options)
+
+
 def test_a_run_with_more_measurements_or_without_text_samples_is_reused(campaign, forecast):
     campaign("sources", "dynamics.norms=1", "evaluation.samples=0", rates=RATES[:1], num_stages=1)
     assert "found 1 equal run" in forecast("dynamics.norms=2", "evaluation.samples=2")
