@@ -183,10 +183,12 @@ def _write_data_configs(
         comments = f"{LAYOUT_COMMENT}{LATEST_LAYOUT}\n"  # without it, a config below an export gets the first layout
         if example is not None:
             set_split_sizes(tree["data"], example)
-            comments = format_layout_comment(example.path / CONFIG_FILE) + format_tokens_comment(example.environment)
+            comments = format_layout_comment(example.path / CONFIG_FILE)
         needed_tokens = repr((tree["data"], config.model.context_length, tokens))
         if needed_tokens in commands:
             continue
+        if example is not None:
+            comments += format_tokens_comment(example.environment, config, tokens)
         name = f"prepare-{len(commands) + 1}.yaml"
         (folder / name).write_text(comments + write_tree(clean(tree)), encoding="utf-8")
         commands[needed_tokens] = " ".join(["llama-c4 prepare", CONFIG_PATH, name, *overrides])
@@ -208,7 +210,7 @@ def _collect_inputs(tree: dict[str, Any], run: RunSummary | None, folder: Path, 
             continue
         variable = add_input(repetition.inputs, key, path)
         if key in _CORPUS_KEYS:
-            overrides.append(f'"{key}=\\"${variable}\\""')  # Hydra needs its own quotes, as around a comma
+            overrides.append(f"'{key}=${{oc.env:{variable}}}'")  # Hydra's parser then never sees the path
     return overrides
 
 

@@ -257,6 +257,20 @@ def test_repetition_stops_if_the_data_gives_other_tokens(lab, monkeypatch, capsy
     assert "has other tokens than the exported study" in capsys.readouterr().err
 
 
+def test_repetition_checks_all_training_tokens_that_the_study_needs(lab, capsys, micro_cache):
+    shutil.copytree(micro_cache, "cache")
+    assert lab.start("--no-speedup", "data.cache_dir=cache", "training.total_tokens=2048", "loader=v1") == 0
+    cache = TokenCache.open("cache")
+    environment = {"training_prefix": hash_training_prefix(cache), "validation_identity": identify_validation(cache)}
+    for config in Path("study").glob("*/*/*/config.yaml"):
+        config.with_name("environment.json").write_text(json.dumps(environment | {"cache_identity": cache.identity}))
+    export()
+    for shard, exit_code in ((cache.train.shards[-1], 0), (cache.train.shards[3], 2)):  # of 512 tokens each
+        shard.path.write_bytes(bytes(shard.path.stat().st_size))
+        assert main(["prepare", "--config-path", "shared/repeat/prepare-1.yaml", "data.cache_dir=cache"]) == exit_code
+    assert "has other tokens than the exported study" in capsys.readouterr().err
+
+
 def test_file_that_was_added_to_the_packages_conf_is_exported(lab, monkeypatch):
     digests = {name: value for name, value in shipped_files.read_digests().items() if name != "conf/optim/sgd.yaml"}
     assert lab.start("optim=sgd", "--no-speedup") == 0
@@ -286,7 +300,7 @@ def test_arms_with_their_own_corpora_keep_them_and_lose_their_paths(lab, monkeyp
     assert list_leaks("shared", "of_alice") == []
 
     monkeypatch.setenv("DATA_TOKENIZER", lab.trained[0].data.tokenizer)  # only real runs have a copy
-    monkeypatch.setenv("DATA_FILES", str(corpus))
+    monkeypatch.setenv("DATA_FILES", str(shutil.copytree(corpus, home / 'the "corpus"')))
     monkeypatch.setenv("DATA_FILES_2", str(other_corpus))
     assert repeat(monkeypatch, *arguments) == 0
     assert [row["loss"] for row in read_rows()] == pytest.approx(losses, abs=0.01)  # the noise follows the paths
