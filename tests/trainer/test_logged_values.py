@@ -171,3 +171,12 @@ def test_a_state_with_only_numbers_replaces_all_values():
     logged.add("x", draw(), 1.0)
     logged.load_state_dict({"logged": {"y": [6.0, 2.0]}})
     assert logged.state_dict() == {"logged": {"y": [6.0, 2.0]}}
+
+
+def test_only_the_current_step_is_accepted():
+    run = TrainingContext(None, None, None, None, 9)
+    run.step = 3
+    run.log({"a": 1.0}, step=3)
+    with pytest.raises(TrainingError, match=r"step=0: .*3"):
+        run.log({"b": 2.0}, step=0)
+    assert run.logged.pop_fields("mine", 3, None) == {"a": 1.0}
