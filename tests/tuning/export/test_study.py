@@ -13,12 +13,13 @@ import pytest
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config import shipped_files
+from llama_c4.config.errors import DataError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.stored import to_yaml
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.data.cache import LATEST_LAYOUT, TokenCache, hash_training_prefix, identify_validation
 from llama_c4.log import log_once
-from llama_c4.run.cache_layout import read_cache_layout
+from llama_c4.run.cache_layout import check_tokens_comment, read_cache_layout
 from llama_c4.run.code_changes import record_run_code
 from llama_c4.storage import study_roles
 from llama_c4.tuning.arms import StageComposer
@@ -257,7 +258,7 @@ def test_repetition_stops_if_the_data_gives_other_tokens(lab, monkeypatch, capsy
     assert "has other tokens than the exported study" in capsys.readouterr().err
 
 
-def test_repetition_checks_all_training_tokens_that_the_study_needs(lab, capsys, micro_cache):
+def test_repetition_checks_all_training_tokens_that_the_study_needs(lab, micro_cache):
     shutil.copytree(micro_cache, "cache")
     assert lab.start("--no-speedup", "data.cache_dir=cache", "training.total_tokens=2048", "loader=v1") == 0
     cache = TokenCache.open("cache")
@@ -265,10 +266,13 @@ def test_repetition_checks_all_training_tokens_that_the_study_needs(lab, capsys,
     for config in Path("study").glob("*/*/*/config.yaml"):
         config.with_name("environment.json").write_text(json.dumps(environment | {"cache_identity": cache.identity}))
     export()
-    for shard, exit_code in ((cache.train.shards[-1], 0), (cache.train.shards[3], 2)):  # of 512 tokens each
-        shard.path.write_bytes(bytes(shard.path.stat().st_size))
-        assert main(["prepare", "--config-path", "shared/repeat/prepare-1.yaml", "data.cache_dir=cache"]) == exit_code
-    assert "has other tokens than the exported study" in capsys.readouterr().err
+    prepare_config = Path("shared/repeat/prepare-1.yaml")
+    needed, unneeded = cache.train.shards[3].path, cache.train.shards[-1].path  # of 512 tokens each
+    unneeded.write_bytes(bytes(unneeded.stat().st_size))
+    check_tokens_comment(prepare_config, cache)
+    needed.write_bytes(bytes(needed.stat().st_size))
+    with pytest.raises(DataError, match="other tokens"):
+        check_tokens_comment(prepare_config, cache)
 
 
 def test_file_that_was_added_to_the_packages_conf_is_exported(lab, monkeypatch):
