@@ -15,6 +15,10 @@ from omegaconf.resolvers import oc
 
 from llama_c4.config.errors import UserError
 
+ENVIRONMENT_ERROR = (
+    "this text comes from an environment variable, and the run would store and export it. If it is a secret, read "
+    "os.environ in your class. If it changes the results, pass the text itself."
+)
 _REFERENCE = re.compile(r"\$\{oc\.env:(\w+)\}")
 _NUMBERS = re.compile(r"[][\s,\d.e+-]*|true|false|null", re.IGNORECASE)
 _MIN_SECRET_LENGTH = 8

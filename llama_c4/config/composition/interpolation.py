@@ -16,7 +16,7 @@ from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryV
 from omegaconf.resolvers import oc
 
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted
-from llama_c4.config.environment_text import fill_references, read_masked
+from llama_c4.config.environment_text import ENVIRONMENT_ERROR, fill_references, read_masked
 from llama_c4.config.fields import coerce_value, is_text_key, leaves, list_tagged
 
 _OPERATIONS: dict[object, Callable[..., Any]] = {
@@ -28,10 +28,6 @@ _MAX_EXPRESSION_LENGTH = 400
 _MAX_MAGNITUDE = 1e30
 _MAX_EXPONENT = 100
 _TARGET_NAMES = ("_target_", "class_path")
-ENVIRONMENT_ERROR = (
-    "this text comes from an environment variable, and the run would store and export it. If it is a secret, read "
-    "os.environ in your class. If it changes the results, pass the text itself."
-)
 
 
 def register_resolver() -> None:
