@@ -58,6 +58,12 @@ def fill_references(text: str) -> str:
     return _REFERENCE.sub(lambda match: os.environ.get(match[1], match[0]), text)
 
 
+def fill_path(text: str) -> str:
+    """Fill in the references of a path, such as `/scratch/${oc.env:USER}/teacher.pt`. Keep any other text."""
+    filled = fill_references(text)
+    return filled if filled != text and _is_path(filled) else text
+
+
 def hide_variables(names: list[str], text: str) -> str:
     """Undo `fill_references` for these variables, in a text that an observer has built from its arguments."""
     for name in names:

@@ -3,6 +3,9 @@
 import pytest
 from omegaconf import OmegaConf
 
+from llama_c4.config.composition.dict_config import convert_dict_config
+from llama_c4.config.composition.draft import finish
+from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.run.checks.new_runs import check_new_runs
@@ -34,6 +37,7 @@ def compose_hook(value, *overrides):
         ("'${oc.env:${vars.name}}'", REFERENCE),
         ("${vars.token}", REFERENCE),
         ("'${oc.decode:${oc.env:HOOK,null}}'", REFERENCE),
+        ("/tmp/${oc.env:HOOK}/notes.txt", f"/tmp/{TOKEN}/notes.txt"),
         ("'${oc.env:NO_SUCH_VARIABLE,quiet}'", "quiet"),
     ],
 )
@@ -73,6 +77,27 @@ def test_class_in_the_recipe_is_refused_only_in_a_new_run(key, overrides):
     assert error.startswith(f"{key}=") and "os.environ" in error and TOKEN not in error
     check_new_runs([config], [False])
     assert TOKEN in to_yaml(config)  # a stored run keeps its identity
+
+
+@pytest.mark.parametrize(
+    "override",
+    [
+        "+optim.teacher=/tmp/${oc.env:HOOK}/teacher.pt",
+        "+optim.mode='${oc.env:NO_SUCH_VARIABLE,fast}'",
+        "+optim.betas='${oc.decode:${oc.env:BETAS}}'",
+        "run.name=${oc.env:HOOK}",
+        "logging.wandb.tags=[${oc.env:HOOK}]",
+    ],
+)
+def test_nearest_correct_uses_are_accepted(override, monkeypatch):
+    monkeypatch.setenv("BETAS", "[0.9, 0.99]")
+    assert not compose_config(["optim._target_=torch.optim.Adam", override]).run.overruled
+
+
+def test_application_that_composes_its_own_config_stores_a_reference():
+    composed = compose_hydra([*OBSERVER, f"+callbacks.chat.hook={REFERENCE}"])
+    config = convert_dict_config(composed, lambda build_draft: finish(build_draft(), None))
+    assert config.callbacks["chat"].init_args == {"hook": REFERENCE}
 
 
 def test_new_cache_of_a_class_with_such_text_is_refused():

@@ -5,8 +5,8 @@ import math
 import operator
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -16,7 +16,7 @@ from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryV
 from omegaconf.resolvers import oc
 
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted
-from llama_c4.config.environment_text import ENVIRONMENT_ERROR, fill_references, read_masked
+from llama_c4.config.environment_text import ENVIRONMENT_ERROR, fill_path, fill_references, read_masked
 from llama_c4.config.fields import coerce_value, is_text_key, leaves, list_tagged
 
 _OPERATIONS: dict[object, Callable[..., Any]] = {
@@ -41,15 +41,6 @@ def _register(name: str, resolver: Callable[..., Any]) -> None:
     is_old = omegaconf.__version__.startswith("2.3.")
     register: Any = OmegaConf.register_new_resolver if is_old else OmegaConf.register_resolver
     register(name, resolver, replace=True)
-
-
-@contextmanager
-def _mask_environment() -> Iterator[None]:
-    _register("oc.env", read_masked)
-    try:
-        yield
-    finally:
-        _register("oc.env", oc.env)
 
 
 def calculate(expression: str) -> float:
@@ -103,10 +94,18 @@ def resolve_settings(
     tree, unresolved = _resolve_section(config, names, prefix)
     callback_names = [name for name in tree if tree[name] and f"{prefix}{name}".partition(".")[0] == "callbacks"]
     if callback_names:
-        with _mask_environment():
-            masked, _ = _resolve_section(config, callback_names, prefix)
-        _insert_references(tree, masked)
+        _insert_references(tree, _resolve_masked(config, callback_names, prefix))
     return tree, unresolved
+
+
+def _resolve_masked(config: DictConfig, names: Iterable[str], prefix: str) -> Any:
+    """Resolve some top-level keys with references in place of the text of variables."""
+    _register("oc.env", read_masked)
+    try:
+        masked, _ = _resolve_section(config, names, prefix)
+    finally:
+        _register("oc.env", oc.env)
+    return map_text(masked, fill_path)
 
 
 def _insert_references(values: dict[str, Any], masked: Mapping[str, Any]) -> None:
@@ -124,9 +123,8 @@ def list_environment_errors(config: DictConfig, tree: Mapping[str, Any]) -> list
     """List an error for each argument of a class that has text from the environment in the resolved `tree`."""
     if "oc.env" not in str(config):
         return []
-    with _mask_environment():
-        masked = flatten_keys(_resolve_section(config, tree, "")[0])
-    values = flatten_keys(tree)
+    masked = flatten_keys(_resolve_masked(config, tree, ""))
+    values = flatten_keys(map_text(tree, str))  # with lists for tuples, like `masked`
     sections = tuple(key.rpartition(".")[0] + "." for key in values if key.endswith(_TARGET_NAMES) and values[key])
     errors = []
     for key, value in values.items():
