@@ -18,5 +18,5 @@ def list_rivals(capsys, *arguments):
 @slow_after_first_case
 @pytest.mark.parametrize("sizes", [[], ["model.hidden_size=16,32"]], ids=["one size", "two sizes"])
 def test_default_reference_is_the_studys_baseline(lab, capsys, sizes):
-    assert lab.start(*sizes, "--arm", "zebra=", "--arm", "ant=optim.beta1=0.8", "--no-speedup") == 0
+    assert lab.start(*sizes, "--arm", "zebra=lr_schedule=constant", "--arm", "ant=", "--no-speedup") == 0
     assert list_rivals(capsys) == list_rivals(capsys, "--baseline", "zebra") != list_rivals(capsys, "--baseline", "ant")
