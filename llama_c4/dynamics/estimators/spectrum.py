@@ -18,7 +18,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics.flat_params import dot
 from llama_c4.dynamics.lanczos import Lanczos
 from llama_c4.dynamics.linear_operators import MatVec, random_signs
 
@@ -40,12 +39,6 @@ class Estimate:
         """Compute the mean and its standard error."""
         std = statistics.stdev(samples) if len(samples) > 1 else math.nan
         return cls(statistics.fmean(samples), std / math.sqrt(len(samples)))
-
-
-def trace(operator: MatVec, *, samples: int, seed: int = 0) -> Estimate:
-    """Estimate tr A with Hutchinson's estimator, using one matrix-vector product per sample."""
-    random_vectors = (random_signs(operator, seed, index) for index in range(samples))
-    return Estimate.from_samples([dot(z, operator(z)) for z in random_vectors])
 
 
 @dataclass(frozen=True, eq=False)

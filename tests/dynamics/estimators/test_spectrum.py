@@ -5,15 +5,21 @@ import math
 import pytest
 import torch
 
-from llama_c4.dynamics.estimators.spectrum import Estimate, spectral_density, trace
+from llama_c4.dynamics.estimators.spectrum import Estimate, spectral_density
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.linear_operators import random_signs
+from llama_c4.dynamics.linear_operators import MatVec, random_signs
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 
 
+def estimate_trace(operator: MatVec, *, samples: int) -> Estimate:
+    """Estimate tr A as D times the mean eigenvalue. One Lanczos step gives z'Az / D exactly."""
+    density = spectral_density(operator, samples=samples, steps=1)
+    return density.mean(lambda nodes: operator.size * nodes)
+
+
 def test_trace_matches_dense_hessian() -> None:
-    estimate = trace(DoubleBackward(Objective(trained_llama(), ragged_set())), samples=20)
+    estimate = estimate_trace(DoubleBackward(Objective(trained_llama(), ragged_set())), samples=20)
     assert abs(estimate.value - float(dense_hessian().trace())) < 3 * estimate.error
 
 
@@ -23,9 +29,9 @@ def test_trace_error_matches_hutchinson_variance() -> None:
     off = matrix - torch.diag(matrix.diagonal())
     samples = 500
     expected = math.sqrt(2 * float(off.square().sum()) / samples)
-    assert trace(Dense(matrix), samples=samples).error == pytest.approx(expected, rel=0.2)
-    exact = trace(Dense(torch.diag(torch.arange(5.0, dtype=torch.float64))), samples=3)
-    assert exact == Estimate(10.0, 0.0)
+    assert estimate_trace(Dense(matrix), samples=samples).error == pytest.approx(expected, rel=0.2)
+    exact = estimate_trace(Dense(torch.diag(torch.arange(5.0, dtype=torch.float64))), samples=3)
+    assert (exact.value, exact.error) == pytest.approx((10.0, 0.0))
 
 
 def test_quadrature_is_exact_for_polynomials() -> None:
@@ -56,6 +62,6 @@ def test_density_matches_dense_eigenvalues() -> None:
 
 
 def test_a_single_sample_has_no_error() -> None:
-    assert math.isnan(trace(Dense(torch.eye(3)), samples=1).error)
+    assert math.isnan(estimate_trace(Dense(torch.eye(3)), samples=1).error)
     density = spectral_density(Dense(torch.eye(3)), samples=1, steps=2)
     assert density.smooth(torch.zeros(1, dtype=torch.float64), width=1.0)[1].isnan().all()
