@@ -152,19 +152,14 @@ def sync_folder(path: Path) -> None:
     sync_file(path)
 
 
-def remove_temp_files(folder: Path) -> list[Path]:
-    """Remove the temporary files and folders that killed writers left in a folder (not recursively).
-
-    Returns:
-        The removed paths.
-    """
+def remove_temp_files(folder: Path) -> None:
+    """Remove the temporary files and folders that killed writers left in a folder (not recursively)."""
     leftovers = sorted(folder.glob(f".*{TEMP_SUFFIX}")) if folder.is_dir() else []
     for leftover in leftovers:
         if leftover.is_dir() and not leftover.is_symlink():
             shutil.rmtree(leftover)
         else:
             leftover.unlink()
-    return leftovers
 
 
 def find_unused_path(path: Path, *, label: str) -> Path:

@@ -94,7 +94,7 @@ def write_checkpoint(
     progress: Mapping[str, int],
     kind: str = KIND_ORDINARY,
     files: Mapping[str, str] | None = None,
-) -> int:
+) -> None:
     """Atomically write a checkpoint file. `header`, `progress`, `kind` and `files` form its JSON index.
 
     Args:
@@ -105,8 +105,6 @@ def write_checkpoint(
         progress: The counters `update`, `micro_step` and `sequences`.
         kind: `ordinary` for a single model, `packed` for the workers of decentralized training.
         files: File name → SHA-256 of the companion files in the same folder.
-    Returns:
-        The number of bytes written.
     Raises:
         ValueError: A state dict contains an unsupported type, or keys of a compiled module.
         TrainingError: The write failed (disk full, read-only, I/O error). No partial file remains.
@@ -118,10 +116,10 @@ def write_checkpoint(
     plain = {name: to_plain(state_dict, key_path=name) for name, state_dict in state_dicts.items()}
     payload = {"index": json.loads(index), "parts": plain}
     with explain_write_errors(path, needed_bytes=count_tensor_bytes(payload)), atomic_write(path) as file:
-        return _write(file, payload, index, FORMAT_VERSIONS[kind])
+        _write(file, payload, index, FORMAT_VERSIONS[kind])
 
 
-def _write(file: BinaryIO, payload: Mapping[str, Any], index: bytes, version: int) -> int:
+def _write(file: BinaryIO, payload: Mapping[str, Any], index: bytes, version: int) -> None:
     writer = _HashingWriter(file)
     try:
         torch.save(payload, cast(BinaryIO, writer))
@@ -135,7 +133,6 @@ def _write(file: BinaryIO, payload: Mapping[str, Any], index: bytes, version: in
     fields = _FOOTER_FIELDS.pack(MAGIC, version, len(index), payload_bytes, zlib.crc32(index))
     writer.write(fields + _FOOTER_CRC.pack(zlib.crc32(fields)))
     file.write(writer.digest())
-    return payload_bytes + len(index) + FOOTER_BYTES
 
 
 class _HashingWriter:
