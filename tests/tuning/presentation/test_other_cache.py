@@ -54,6 +54,7 @@ def test_the_table_and_figure_keep_the_study_and_take_the_caches_losses(lab, run
     assert lab.start("optim=adamw,sgd") == 0
     store_losses()
     store_losses(context_length=64, loss=9.0)
+    Path("code").mkdir()  # a folder that only has the cache's name, such as that of its text
     files = read_files("study")
     results = json.loads(run("report", "study", "--cache", "code", "--json"))
 
