@@ -15,6 +15,7 @@ from llama_c4.tuning.forecast import Preview
 from llama_c4.tuning.ladder_settings import describe_ladder_settings, list_equalizing_arguments, list_ladder_settings
 from llama_c4.tuning.planner import RunKey
 from llama_c4.tuning.request import parse_request
+from llama_c4.tuning.size_lists import list_stage_arms
 from llama_c4.tuning.storage import read_study, write_study
 from llama_c4.tuning.templates import LONG_CHANGE
 from tests.checkout import ROOT
@@ -299,6 +300,13 @@ def test_class_in_a_clones_own_conf_keeps_its_settings(lab, monkeypatch):
 def test_an_arm_keeps_the_quotes_that_hydra_needs(written, override):
     definition, _ = define(arms=["base=", f"mine=optim.eps=0.1 {written}"])
     assert definition.arms["mine"] == ("optim.eps=0.1", override or written)
+
+
+@pytest.mark.parametrize("values", [('"a,b"', '"c,d"'), ('"${calc:2 * ${model.hidden_size}}"', "80")])
+def test_the_values_for_each_size_keep_their_quotes(values):
+    definition, _ = define("model.hidden_size=16,32", arms=["base=", f"mine=+optim.mode={','.join(values)}"])
+    overrides = [list_stage_arms(definition, stage)["mine"] for stage in definition.stages]
+    assert overrides == [[f"+optim.mode={value}"] for value in values]
 
 
 def test_classes_of_one_name_are_named_with_their_modules():
