@@ -1,5 +1,7 @@
 """Find the names in Llama's files that this process has rebound, as with `llama.apply_rope = …`. Imports no torch."""
 
+import linecache
+import re
 import sys
 from types import ModuleType
 
@@ -29,6 +31,12 @@ def _read_names(module: ModuleType) -> dict[str, object]:
     return names
 
 
+def _declares_global(module: ModuleType, name: str) -> bool:
+    """Check whether an edited file assigns a variable itself, such as a cached mask."""
+    source = "".join(linecache.getlines(module.__file__ or ""))
+    return re.search(rf"^\s*global (\w+, *)*{re.escape(name)}\b", source, re.MULTILINE) is not None
+
+
 def find_llama_patches() -> dict[str, object]:
     """Map each rebound name, such as `apply_rope` or `Block.forward`, to its present value.
 
@@ -44,7 +52,7 @@ def find_llama_patches() -> dict[str, object]:
                 is_patched = value is not originals[name]
             else:
                 is_patched = "." in name and (callable(value) or hasattr(value, "__get__"))
-            if is_patched:
+            if is_patched and not _declares_global(module, name):
                 patches[name] = value
     return patches
 

@@ -1,6 +1,7 @@
 """One run's patch of Llama's files never changes another run of its process unnoticed."""
 
-import importlib
+import importlib.util
+import sys
 from pathlib import Path
 
 import pytest
@@ -101,6 +102,19 @@ def test_only_rebound_names_and_new_methods_are_patches(monkeypatch):
     monkeypatch.setattr(llama.Llama, "logits", lambda self, tokens: tokens)  # an inherited method
     monkeypatch.setattr("llama_c4.model.rope.MAX_ROPE_POSITIONS", 4)
     assert find_llama_patches().keys() == {"Block.forward", "Llama.logits", "MAX_ROPE_POSITIONS"}
+
+
+def test_a_cache_in_an_edited_file_is_not_a_patch(tmp_path, monkeypatch):
+    edited = tmp_path / "rope.py"
+    edited.write_text("MASK = SCALE = None\n\ndef fill():\n    global LENGTH, MASK\n    MASK = 1\n")
+    spec = importlib.util.spec_from_file_location("llama_c4.model.rope", edited)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    monkeypatch.setitem(sys.modules, spec.name, module)
+    monkeypatch.setattr("llama_c4.config.patch_record._originals", {spec.name: dict(vars(module))})
+    module.fill()
+    module.SCALE = 2
+    assert find_llama_patches() == {"SCALE": 2}
 
 
 @pytest.mark.slow
