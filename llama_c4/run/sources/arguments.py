@@ -1,6 +1,6 @@
 """Give the classes that a run names the arguments that they had in its source.
 
-The source's config is untrusted, so only plain values are copied. The caller has rejected interpolations.
+The source's config is untrusted, so only plain values are copied. An interpolation counts as code.
 """
 
 import re
@@ -83,7 +83,8 @@ def inherit_arguments(config: DictConfig, origin: Origin, parent: RunConfig, sel
     if merger.missing:
         raise ConfigError(
             f"training.{origin.kind}_from={origin.source}: the source was trained with {', '.join(merger.missing)}. A "
-            "stored config never runs code, so repeat these arguments, or set them to other values such as null."
+            "stored config never runs code or reads a variable, so repeat these arguments, or set them to other values "
+            "such as null."
         )
     return warnings
 
@@ -160,7 +161,7 @@ def _has_key_below(key: str, keys: Collection[str]) -> bool:
 
 
 def _selects_code(name: str, value: Any) -> bool:
-    if value and _CODE_ARGUMENT.search(name):
+    if "${" in str(value) or (value and _CODE_ARGUMENT.search(name)):
         return True
     if isinstance(value, Mapping):
         return any(_selects_code(str(inner_name), item) for inner_name, item in value.items())
