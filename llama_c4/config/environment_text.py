@@ -13,7 +13,7 @@ from typing import Any
 
 from omegaconf.resolvers import oc
 
-from llama_c4.config.errors import UserError
+from llama_c4.config.errors import DivergedError, UserError
 
 ENVIRONMENT_ERROR = (
     "this text comes from an environment variable, and the run would store and export it. If it is a secret, read "
@@ -40,6 +40,8 @@ def _format_reference(name: str) -> str:
 def _is_path(text: str) -> bool:
     """Check whether a text begins with an existing file or folder. A token may begin with a slash too."""
     path = Path(os.path.expanduser(text))  # noqa: PTH111 - Path raises for an unknown user
+    if " " in text:  # it may be a command, such as `/usr/bin/curl -u TOKEN`
+        return os.access(path, os.F_OK)
     num_names = 2 if path.is_absolute() else 1
     return os.access(Path(*path.parts[:num_names]), os.F_OK)
 
@@ -73,17 +75,23 @@ def hide_variables(names: list[str], text: str) -> str:
     return text
 
 
+def hide_words(names: list[str], message: str) -> str:
+    """Hide the text of these variables in an error message, which may quote only a part, such as a URL's path."""
+    for name in names:
+        for word in re.findall(rf"[\w-]{{{_MIN_SECRET_LENGTH},}}", os.environ.get(name, "")):
+            message = message.replace(word, f"<part of ${name}>")
+    return message
+
+
 @contextmanager
 def hide_variables_in_errors(arguments: Any, error_type: type[Exception]) -> Iterator[None]:
-    """Enclose an observer's code, whose error may quote a part of a variable that its arguments refer to."""
+    """Enclose the code of observers, whose errors may quote a variable that their arguments refer to."""
     try:
         yield
     except Exception as error:
-        message = str(error) if isinstance(error, UserError) else "".join(traceback.format_exception(error))
-        hidden = message
-        for name in list_variables(arguments):
-            for word in re.findall(rf"[\w-]{{{_MIN_SECRET_LENGTH},}}", os.environ.get(name, "")):
-                hidden = hidden.replace(word, f"<part of ${name}>")
-        if hidden == message:
+        names = list_variables(arguments)
+        messages = "".join(traceback.format_exception(error, limit=0))
+        if isinstance(error, DivergedError) or hide_words(names, messages) == messages:
             raise
-        raise error_type(hidden) from None
+        message = str(error) if isinstance(error, UserError) else "".join(traceback.format_exception(error))
+        raise error_type(hide_words(names, message)) from None

@@ -38,6 +38,7 @@ def compose_hook(value, *overrides):
         ("${vars.token}", REFERENCE),
         ("'${oc.decode:${oc.env:HOOK,null}}'", REFERENCE),
         ("/tmp/${oc.env:HOOK}/notes.txt", f"/tmp/{TOKEN}/notes.txt"),
+        ("'/usr/bin/curl -u ${oc.env:HOOK}'", f"/usr/bin/curl -u {REFERENCE}"),
         ("'${oc.env:NO_SUCH_VARIABLE,quiet}'", "quiet"),
     ],
 )
@@ -56,6 +57,21 @@ def test_numbers_and_paths_stay(text, stays, monkeypatch):
     monkeypatch.setenv("HOOK", text)
     assert compose_hook(REFERENCE).callbacks["chat"].init_args["hook"] == (text if stays else REFERENCE)
     assert bool(compose_hook(REFERENCE, "+callbacks.chat.affects_training=true").run.overruled) != stays
+
+
+def test_path_with_a_space_stays_only_if_it_exists(tmp_path, monkeypatch):
+    folder = tmp_path / "My Drive"
+    monkeypatch.setenv("HOOK", str(folder))
+    assert compose_hook(REFERENCE).callbacks["chat"].init_args["hook"] == REFERENCE
+    folder.mkdir()
+    assert compose_hook(REFERENCE).callbacks["chat"].init_args["hook"] == str(folder)
+
+
+@pytest.mark.parametrize("text", [f"{{key: {TOKEN}}}", f"[{TOKEN}]"])
+def test_text_that_is_decoded_to_a_container_is_refused(text, monkeypatch):
+    monkeypatch.setenv("HOOK", text)
+    (error,) = compose_hook("'${oc.decode:${oc.env:HOOK}}'").run.overruled
+    assert error.startswith("callbacks.chat.hook=") and TOKEN not in error
 
 
 def test_override_of_a_stored_config_stores_a_reference():

@@ -127,9 +127,9 @@ def list_environment_errors(config: DictConfig, tree: Mapping[str, Any]) -> list
     values = flatten_keys(map_text(tree, str))  # with lists for tuples, like `masked`
     sections = tuple(key.rpartition(".")[0] + "." for key in values if key.endswith(_TARGET_NAMES) and values[key])
     errors = []
-    for key, value in values.items():
+    for key, value in masked.items():  # `oc.decode` may have turned one of these keys into a section of `values`
         is_argument = key.startswith(sections) and key not in leaves() and not key.endswith(_TARGET_NAMES)
-        if is_argument and masked.get(key, value) != value:
+        if is_argument and values.get(key) != value:
             written = select_unresolved(config, key)  # None below an interpolated section
             errors.append(f"{key}={written or '${…}'}: {ENVIRONMENT_ERROR}")
     return errors
