@@ -32,7 +32,7 @@ from llama_c4.trainer.rank_states import State, map_texts, select_rank
 
 _KEY = re.compile(r"""\[(['"])(.*?)\1\]""")
 """Matches the key of a dictionary in the name of a remembered value, such as `callbacks.best.losses['a.pt']`."""
-_WORD = re.compile(r"[A-Za-z_]*")
+_WORD = re.compile(r"[A-Za-z]*")
 """Matches a text such as `train`, which may equal the name of a folder by chance."""
 
 

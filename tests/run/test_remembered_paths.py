@@ -15,6 +15,7 @@ from llama_c4.config.stored import to_yaml
 from llama_c4.run.extensions import spell_for_callbacks
 from llama_c4.run.remembered_paths import inherit_remembered_files, redirect_resumed_paths
 from llama_c4.run.sources.rules import check_inherited_paths
+from llama_c4.trainer.rank_states import OTHER_RANKS
 
 PARENT = Path("outputs/parent")
 CHILD = Path("outputs/child")
@@ -143,7 +144,7 @@ def test_an_observer_that_remembers_its_folder_is_left_to_start_afresh(config):
 # --- a branch ---------------------------------------------------------------------------------------------------------
 
 
-def branch(config, *names, parent=PARENT, folder=CHILD, changes=None, **status):
+def branch(config, *names, parent=PARENT, folder=CHILD, changes=None, saved=None, **status):
     """Branch from a run that was trained in `PARENT` and is now in `parent`. Return the new paths or the error."""
     write_status(parent, **status)
     folder.mkdir(exist_ok=True)
@@ -157,7 +158,7 @@ def branch(config, *names, parent=PARENT, folder=CHILD, changes=None, **status):
         origin=SimpleNamespace(source=str(parent), path=str(parent.absolute()), update=BRANCH_UPDATE),
         weights=SimpleNamespace(checkpoint=SimpleNamespace(state_file=state_file)),
     )
-    state = remember([str(PARENT / name) for name in names], PARENT.absolute())
+    state = remember([str(PARENT / name) for name in names], PARENT.absolute()) | (saved or {})
     try:
         return recall(inherit_remembered_files(state, source, apply_settings(place(config, folder), changes or {}))), ""
     except CheckpointError as error:
@@ -229,6 +230,19 @@ def test_a_place_outside_the_run_folder_stops_a_branch_if_the_parent_has_written
     for file in ("kept/best.pt", "data/notes.txt"):
         write_file(Path("outputs", file), START_TIME + 1)
     assert bool(branch(config, f"../{name}")[1]) == is_refused
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("best_parent", True), ("train", False)])
+def test_a_folder_in_the_working_directory_stops_a_branch_unless_its_name_is_a_word(config, name, is_refused):
+    write_file(Path(name, "model.pt"), START_TIME + 1)
+    assert bool(branch(config, saved=remember(name))[1]) == is_refused
+
+
+def test_a_file_that_only_the_second_rank_remembers_stops_a_branch(config):
+    write_file(Path("kept/best.pt"), START_TIME + 1)
+    second_rank = {"entries": [("callbacks.mine.file", {"value": "kept/best.pt"})]}
+    memory = {"entries": [], OTHER_RANKS: [{"state": second_rank, "sources": []}]}
+    assert "kept/best.pt" in branch(config, saved={"memory": memory, "num_ranks": 2})[1]
 
 
 def test_the_start_of_a_copied_parent_is_read_from_its_first_attempt(config):
