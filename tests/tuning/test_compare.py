@@ -5,7 +5,6 @@ import csv
 import pytest
 
 from llama_c4.commands.main import main
-from tests.tiers import slow_after_first_case
 
 
 def list_rivals(capsys, *arguments):
@@ -15,7 +14,6 @@ def list_rivals(capsys, *arguments):
     return {row["recipe"] for row in rows if row["difference"]}
 
 
-@slow_after_first_case
 @pytest.mark.parametrize("sizes", [[], ["model.hidden_size=16,32"]], ids=["one size", "two sizes"])
 def test_default_reference_is_the_studys_baseline(lab, capsys, sizes):
     assert lab.start(*sizes, "--arm", "zebra=lr_schedule=constant", "--arm", "ant=", "--no-speedup") == 0

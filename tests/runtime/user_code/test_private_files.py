@@ -32,10 +32,11 @@ def test_ignored_module_is_private_and_named_once(project, file, caplog):
     assert caplog.text.count(f"omits {file}") == 1
 
 
-def test_export_from_another_directory_finds_the_project_above_the_run(project, monkeypatch):
-    start_git(".", "keys.py")
-    monkeypatch.chdir("..")
-    assert is_private("keys.py", project.path / RUN)
+def test_export_from_another_directory_finds_the_project_above_the_run(project, tmp_path):
+    other = tmp_path / "other"  # which is not on the import path
+    start_git(other, "keys.py")
+    (other / "keys.py").touch()
+    assert is_private("keys.py", other / RUN)
 
 
 def test_module_that_was_added_by_force_is_exported(project):
