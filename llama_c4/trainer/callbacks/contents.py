@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
-from torch import Tensor
 
 from llama_c4.trainer.callbacks.fingerprints import fingerprint, omit_versions, summarize_values
 from llama_c4.trainer.callbacks.object_parts import list_contents
@@ -22,7 +21,6 @@ class AttributeContents[Key]:
         """Describe the attributes before `on_train_start`. Their contents end at the `run_objects`."""
         self._closed_ids = set(map(id, run_objects))
         self._initial = self._describe_values(attributes)
-        self._empty_dicts = {key for key, value in attributes.items() if isinstance(value, dict) and not value}
         self._is_started = False
         self._started_parts: dict[Key, list[Any]] = {}
         self._started_values: dict[Key, list[Any]] = {}
@@ -59,9 +57,7 @@ class AttributeContents[Key]:
         self._started_values = self._describe_values(attributes)
         self._latest_parts = dict(self._started_parts)
         for key in attributes.keys() & self._initial.keys():
-            items = list_contents(attributes[key], self._closed_ids, _MAX_WATCHED_PARTS)
-            is_cache = key in self._empty_dicts and any(isinstance(item, Tensor) for item in items)
-            if self._started_values[key] != self._initial[key] and not is_cache:  # a callback's pass may fill it
+            if self._started_values[key] != self._initial[key]:
                 self._edited_at_start.add(key)
 
     def notice_restored(self, key: Key) -> None:

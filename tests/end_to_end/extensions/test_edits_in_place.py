@@ -185,7 +185,7 @@ def test_caches_and_an_optimizers_own_lists_are_not_saved(project, arguments):
         {"code": "model.total.zero_()"},
         {"code": "model.histogram[:] = 1"},
         {"code": "model.scales[0] = 0.5 if run.step < 6 else 1.0"},
-        {"start": "model.masks.update({16: (torch.ones(16, 16).tril(),)})"},
+        {"start": "model.masks.update({9: (torch.ones(9, 9).tril(),)})"},
         {"start": "model.register_forward_hook(lambda *_: None)"},
         {},
     ],
@@ -199,6 +199,13 @@ def test_a_statistic_or_a_cache_does_not_block_loading(project, arguments):
             llama_c4.load(folder)
     else:
         assert llama_c4.load(folder) is not None
+
+
+def test_a_mask_in_a_dictionary_that_was_empty_blocks_loading(project):
+    use_net(project)
+    folder = project.train("run", *use("mine.Execute", trains=True, start="model.masks.update({16: (torch.eye(16),)})"))
+    with pytest.raises(CheckpointError, match=r"left in it: model\.masks"):
+        llama_c4.load(folder)
 
 
 @pytest.mark.slow
