@@ -20,7 +20,7 @@ ENVIRONMENT_ERROR = (
     "os.environ in your class. If it changes the results, pass the text itself."
 )
 _REFERENCE = re.compile(r"\$\{oc\.env:(\w+)\}")
-_NUMBERS = re.compile(r"[][\s,\d.e+-]*|true|false|null", re.IGNORECASE)
+_NUMBERS = re.compile(r"[][\s,\d_.e+-]*|-?inf|nan|true|false|null|none", re.IGNORECASE)
 _MIN_SECRET_LENGTH = 8
 """A shorter text, such as `mean`, also occurs by chance in what an observer remembers."""
 

@@ -51,7 +51,11 @@ def test_observer_stores_a_reference(value, stored):
 
 
 @pytest.mark.parametrize(
-    ("text", "stays"), [("5", True), ("true", True), ("/tmp/absent", True), ("..", True), (f"/hooks/{TOKEN}", False)]
+    ("text", "stays"),
+    [
+        *((text, True) for text in ("5", "10_000", "-inf", "true", "None", "/tmp/absent", "..")),
+        *((text, False) for text in (f"/hooks/{TOKEN}", f"inf{TOKEN}")),
+    ],
 )
 def test_numbers_and_paths_stay(text, stays, monkeypatch):
     monkeypatch.setenv("HOOK", text)
