@@ -38,7 +38,7 @@ def derive(*overrides: str) -> tuple[Any, ...]:
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("text.txt").write_text("\n---\n".join(text(seed) for seed in range(40)))
+    Path("text.txt").write_text("\n---\n".join(text(seed) for seed in range(120)))
 
 
 @pytest.mark.parametrize(

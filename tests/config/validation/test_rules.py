@@ -265,6 +265,12 @@ def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.Monkey
             compose_config(overrides)
     with pytest.raises(ConfigError):
         unpin_saved_tokenizer()
+    too_long = compose_config(["evaluation.context_length=2048"])  # only training and tasks reject it
+    sys.setprofile(record_yield)
+    try:
+        assert list(rules.check_evaluation_length(too_long))
+    finally:
+        sys.setprofile(None)
     for file in (rules.__file__, worker_rules.__file__, schema.data.__file__):
         yields = [node.lineno for node in ast.walk(ast.parse(Path(file).read_text())) if isinstance(node, ast.Yield)]
         assert [line for line in yields if (file, line) not in reached] == []

@@ -86,7 +86,7 @@ def test_remote_files_that_compress_differently_end_together(suffix, tmp_path, w
 @pytest.mark.slow
 def test_remote_text_keeps_its_line_breaks(tmp_path, warm_python):
     (tmp_path / "repository").mkdir()
-    poems = {"train": "One line,\nanother.\n\nA second verse.\n" * 30, "validation": "Held\nout.\n" * 9}
+    poems = {"train": "One line,\nanother.\n\nA second verse.\n" * 30, "validation": "Held\nout.\n" * 30}
     for split, poem in poems.items():
         (tmp_path / f"repository/{split}.txt").write_text(poem)
     prepare_remote(tmp_path / "repository", warm_python, *REMOTE, f"data.cache_dir={tmp_path / 'cache'}")
