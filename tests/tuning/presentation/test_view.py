@@ -79,9 +79,10 @@ def test_view_has_the_interval_of_compare_in_every_output_and_changes_no_file(la
     _, sgd, muon = read_rows()
     files = read_files()
 
-    # `compare` tests against the best recipe, with the adjustment for all three.
-    best, *others = json.loads(run("compare", "study/confirm/size-1", "--json"))["recipes"]
+    # `compare` tests against any recipe with the adjustment for all three.
+    best, *_ = json.loads(run("compare", "study/confirm/size-1", "--json"))["recipes"]
     assert best["recipe"] != "adamw"
+    _, *others = json.loads(run("compare", "study/confirm/size-1", "--json", f"--baseline={best['recipe']}"))["recipes"]
     for other in others:
         pair = json.loads(run("report", "study", f"--arms={best['recipe']},{other['recipe']}", "--json"))
         assert pair["view"] == {"reference": best["recipe"], "adjusted_for": ["adamw", "sgd", "muon"]}

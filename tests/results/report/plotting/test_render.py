@@ -123,7 +123,9 @@ def test_the_entropy_floor_is_not_drawn_below_runs_on_other_data(tmp_path: Path)
     folders = [write_run(tmp_path, "chain", overrides=("data=markov",)), write_run(tmp_path, "text")]
     runs = [read_run(write_floor(folders[0], 3.0)), read_run(folders[1])]
     assert "entropy floor" in render_svg(build_chart(BY_NAME["loss"], runs[:1]), WIDE_LAYOUT)
-    assert "entropy floor" not in render_svg(build_chart(BY_NAME["loss"], runs), WIDE_LAYOUT)
+    chart = build_chart(BY_NAME["loss"], runs)
+    assert len(chart.panels) == 2
+    assert render_svg(chart, WIDE_LAYOUT).count("entropy floor") == 1  # only in the chain's panel
 
 
 @pytest.mark.slow
