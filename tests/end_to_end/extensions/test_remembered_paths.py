@@ -8,6 +8,7 @@ import pytest
 
 from tests.end_to_end.extensions.callback_project import KEEP_CHECKPOINTS, QUIET, CallbackProject, find_log_lines, use
 from tests.end_to_end.extensions.lab import read_loss
+from tests.end_to_end.runs import records
 from tests.tiers import slow_after_first_case
 from tests.user_project import Project
 
@@ -237,7 +238,9 @@ def test_a_new_argument_may_name_a_file_of_the_parent(project):
     Path("table.txt").write_text("abc")
     parent = project.train("parent", *use("mine.Reads", trains=True, file="./table.txt"), *CONSTANT)
     child = branch(project, "child", parent, 10, *use("mine.Reads", trains=True, file="outputs/parent/final.pt"))
-    branch(project, "grandchild", child, 12, "callbacks.mine._target_=mine.Reads")
+    grandchild = branch(project, "grandchild", child, 12, "callbacks.mine._target_=mine.Reads")
+    sizes = [record["size"] for record in records(grandchild) if "size" in record]
+    assert sizes[-1] == (parent / "final.pt").stat().st_size
 
 
 @pytest.mark.slow
