@@ -1,8 +1,12 @@
 """Keep the modules that Git ignores, such as `keys.py`, out of exports."""
 
+import os
+import shlex
+import shutil
 from functools import cache
 from pathlib import Path
 
+from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import run_git
 from llama_c4.runtime.process_state import undo_after_call
@@ -28,7 +32,24 @@ def is_private(file: str, folder: Path) -> bool:
 def _is_ignored(file: str, root: Path) -> bool:
     undo_after_call(_is_ignored.cache_clear)
     ignored = run_git(root, "check-ignore", "--", file, _ANY_MODULE)
+    if ignored is None:  # Git also exits with an error if it ignores neither name
+        _check_readable(file, root)
     if ignored is None or _ANY_MODULE in ignored:
         return False
     logger.warning(f"the export omits {file}, which Git ignores. If it has no secret, add it with `git add --force`.")
     return True
+
+
+def _check_readable(file: str, root: Path) -> None:
+    """Raise ConfigError if a folder is in a checkout that Git refuses to read, such as another user's."""
+    checkouts = [folder for folder in (root, *root.parents) if os.access(folder / ".git/HEAD", os.F_OK)]
+    if not checkouts or shutil.which("git") is None:
+        return
+    checkout = checkouts[0]
+    if run_git(checkout, "rev-parse", "--git-dir") is None:
+        quoted = shlex.quote(str(checkout))
+        raise ConfigError(
+            f"cannot check whether Git ignores {file}, which may hold a secret, because Git cannot read {checkout}. "
+            f"`git -C {quoted} status` shows the cause. If you trust the owner of that checkout, run "
+            f"`git config --global --add safe.directory {quoted}`."
+        )

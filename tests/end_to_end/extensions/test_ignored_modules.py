@@ -51,3 +51,20 @@ def test_export_of_a_study_omits_the_module_and_states_that(project, micro_cache
     project.lab.run(*list_arguments(micro_cache, "study", *NOTIFY, "--no-speedup"))
     export(project, "study")
     assert "needs your own keys.py" in Path("shared/README.md").read_text().replace("\n", " ")
+
+
+@slow_after_first_case
+@pytest.mark.parametrize(
+    ("source", "form"), [("outputs/run", "safetensors"), ("outputs/run", "dataset"), ("outputs", "dataset")]
+)
+def test_export_stops_until_git_may_read_another_users_checkout(project, monkeypatch, tmp_path, source, form):
+    project.train("run", *NOTIFY)
+    monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", str(tmp_path / "gitconfig"))
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    project.lab.run("export", source, "--as", form, "--to", "shared", code=2)
+    assert "safe.directory" in project.lab.output
+    assert not Path("shared").exists()
+
+    subprocess.run(["git", "config", "--global", "--add", "safe.directory", str(Path.cwd())], check=True)
+    export(project, source, "--as", form)
