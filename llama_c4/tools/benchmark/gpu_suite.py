@@ -2,8 +2,8 @@
 
     python -m llama_c4.tools.benchmark.gpu_suite
 
-The suite runs `llama-c4 parity`, the training runs that have performance goals, and the output head benchmark. If
-it finds two GPUs, it also checks that two ranks train like one process (`tools.benchmark.two_ranks`).
+The suite runs `llama-c4 parity` and the training runs that have performance goals. If it
+finds two GPUs, it also checks that two ranks train like one process (`tools.benchmark.two_ranks`).
 It spends the remaining time on `llama-c4 benchmark`, which saves the fastest settings as `runtime=tuned`. All steps use
 random tokens, so there is nothing to prepare or download. Each step runs in separate processes with a time limit.
 Results are saved after every step: training runs in the --records file, and other commands' output in text files. A
@@ -39,7 +39,6 @@ from llama_c4.config.formatting import parse_path
 from llama_c4.log import get_logger
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.atomic_io import append_json_line, write_text
-from llama_c4.runtime.hardware.matmul import has_fast_bfloat16
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.tools.profiling.cli import build_benchmark_parser
 from llama_c4.tools.profiling.interleave import Result
@@ -73,14 +72,12 @@ COMPARED_RUNS = ("accumulation-graph", "accumulation")
 COMMANDS = {
     "parity": "llama_c4 parity --skip transformers --skip flex",  # default training uses neither
     "two-ranks": "llama_c4.tools.benchmark.two_ranks",
-    "output-head": "llama_c4.tools.benchmark.output_head",
     "tuner": "llama_c4 benchmark model=20m runtime.compile=true --tune --budget-minutes {minutes:.3g}",
 }
 """Module and arguments of each step that is a separate command."""
 TRIAL_ARGS = {
     "parity": "--skip compiled runtime.device=cpu runtime.threads=1",
     "two-ranks": "--device cpu --cases sync-adamw sync-muon packed-awc",
-    "output-head": "--device cpu --rows 64 --vocabulary 256 --rounds 1",
 }
 UNFINISHED_STATUSES = ("time_out", "device_memory")
 """Outcomes that a slow or small GPU has even if it works correctly."""
@@ -89,7 +86,7 @@ CORRECTNESS_STEPS = ("parity", *COMPARED_RUNS, "two-ranks")
 CORRECTNESS_SECONDS = 600
 """Minimum time limit of each of these steps, which may compile for minutes."""
 SPEED_RUNS = tuple(name for name in RUN_OVERRIDES if name not in COMPARED_RUNS)
-SUITE_STEPS = (*CORRECTNESS_STEPS, *SPEED_RUNS, "output-head", "tuner")
+SUITE_STEPS = (*CORRECTNESS_STEPS, *SPEED_RUNS, "tuner")
 GRAPH_TOLERANCE = 0.01
 """Bound on |graph loss - eager loss| / max(eager loss, 1). It is loose, for nondeterministic bfloat16 updates."""
 NUM_COMPARED_LOSSES = 2
@@ -285,8 +282,6 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
 
         if name == "two-ranks" and not is_trial and (num_gpus := torch.cuda.device_count()) < 2:
             results[name] = {"status": "skipped", "reason": f"needs two GPUs, but found {num_gpus}"}
-        elif name == "output-head" and not is_trial and not has_fast_bfloat16(torch.device("cuda")):
-            results[name] = {"status": "skipped", "reason": "needs a GPU with bfloat16"}
         elif remaining_seconds <= 0:
             results[name] = {"status": "time_out", "reason": f"the budget of {budget_minutes:g} minutes is used up"}
         elif name in COMMANDS:

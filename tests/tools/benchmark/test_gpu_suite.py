@@ -29,14 +29,14 @@ def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(
         gpu_suite, "TRIAL_PROTOCOL", replace(gpu_suite.TRIAL_PROTOCOL, limit_seconds=600)
     )  # allow for a busy machine
-    monkeypatch.setitem(gpu_suite.COMMANDS, "output-head", "this")  # a stdlib module that prints and exits
+    monkeypatch.setitem(gpu_suite.COMMANDS, "parity", "this")  # a stdlib module that prints and exits
     records = tmp_path / "outputs/benchmarks.jsonl"
-    assert run_suite(["packed-4", "output-head"], records=records, budget_minutes=15, is_trial=True) == 0
+    assert run_suite(["packed-4", "parity"], records=records, budget_minutes=15, is_trial=True) == 0
     line = json.loads(records.read_text())
     assert (line["benchmark"], line["run"], line["status"]) == ("gpu_suite", "packed-4", "measured")
     (output_dir,) = (tmp_path / "outputs/gpu_suite").iterdir()
     assert (output_dir / "page.md").read_text().count("not measured") == 9
-    assert "Zen of Python" in (output_dir / "output-head.txt").read_text()
+    assert "Zen of Python" in (output_dir / "parity.txt").read_text()
 
 
 @pytest.mark.cuda
@@ -91,8 +91,14 @@ def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatc
         return {"status": "measured", "reason": ""}
 
     monkeypatch.setattr(gpu_suite, "_run_command", command)
-    run_suite(["output-head", "tuner"], records=tmp_path / "benchmarks.jsonl", budget_minutes=60, is_trial=True)
-    assert limits["output-head"] == 1200 and limits["tuner"] > 3000
+
+    def measure(runs: dict[str, MeasuredRun], protocol: TimingProtocol) -> dict[str, Result]:
+        limits["20m"] = protocol.limit_seconds
+        return {"20m": {"status": "time_out", "reason": ""}}
+
+    monkeypatch.setattr(gpu_suite, "measure_runs", measure)
+    run_suite(["20m", "tuner"], records=tmp_path / "benchmarks.jsonl", budget_minutes=60, is_trial=True)
+    assert limits["20m"] == 1200 and limits["tuner"] > 3000
 
 
 @pytest.mark.parametrize(("budget_minutes", "expected"), [(1, [600, 600, 60]), (15, [900, 900, 900])])
@@ -129,7 +135,7 @@ def test_two_ranks_are_checked_only_with_two_gpus(
     assert f"Two ranks {verdict}" in page_file.read_text()
 
 
-@pytest.mark.parametrize(("step", "exit_code"), [("output-head", 1), ("tuner", 0)])
+@pytest.mark.parametrize(("step", "exit_code"), [("parity", 1), ("tuner", 0)])
 def test_only_the_tuner_may_fail(step, exit_code, monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(gpu_suite, "_run_command", lambda *_, **__: {"status": "error", "reason": "exit code 1"})
     assert run_suite([step], records=tmp_path / "records.jsonl", budget_minutes=9, is_trial=True) == exit_code
