@@ -2,8 +2,8 @@
 
     python -m llama_c4.tools.benchmark.gpu_suite
 
-The suite runs `llama-c4 parity` and the training runs that have performance goals. If it
-finds two GPUs, it also checks that two ranks train like one process (`tools.benchmark.two_ranks`).
+The suite runs `llama-c4 parity` and times the training runs of `RUN_OVERRIDES`. If it finds two GPUs, it also checks
+that two ranks train like one process (`tools.benchmark.two_ranks`).
 It spends the remaining time on `llama-c4 benchmark`, which saves the fastest settings as `runtime=tuned`. All steps use
 random tokens, so there is nothing to prepare or download. Each step runs in separate processes with a time limit.
 Results are saved after every step: training runs in the --records file, and other commands' output in text files. A
@@ -13,8 +13,7 @@ Markdown summary for the docs is updated at the same time.
 
 The checks of correctness come first: `parity`, the losses with and without a CUDA graph, and `two-ranks`. Each of these
 steps has ten minutes of its own, or --budget-minutes if that is longer. A case of `parity` may run out of GPU memory.
-The other steps share --budget-minutes. They may run out of time or memory, or miss a goal, without failing the suite.
-Speed and memory goals are judged only on the GPU that they were set for.
+The other steps share --budget-minutes. They may run out of time or memory without failing the suite.
 
 Exit codes: 0 on success, 1 if a step other than the tuner failed or a check of correctness did not finish, 2 if there
 is no GPU, 130 after Ctrl-C.
@@ -24,13 +23,11 @@ import math
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import date
-from functools import partial
 from pathlib import Path
-from typing import Any, final
+from typing import Any
 
 import torch
 
@@ -91,69 +88,7 @@ GRAPH_TOLERANCE = 0.01
 """Bound on |graph loss - eager loss| / max(eager loss, 1). It is loose, for nondeterministic bfloat16 updates."""
 NUM_COMPARED_LOSSES = 2
 """The losses of updates 1 and 20. The runs then memorize their batch, and that steep descent amplifies rounding."""
-GOAL_GPU = "H200"
-"""Part of the name of the GPUs that the speed and memory goals apply to, including the GH200."""
 Results = Mapping[str, Result]
-
-
-@final
-@dataclass(frozen=True)
-class Goal:
-    """A performance goal.
-
-    Attributes:
-        label: Name and unit.
-        value: Extracts the value from the results. Raises KeyError if a required run is missing.
-        bound: Threshold to meet.
-        published: Value published for the reference system (WangZesen/tiny-llm), on a GH200. None for a goal
-            that applies to every GPU.
-        published_as: The backend and the statistic of that value.
-        is_lower_bound: True if the value must be at least `bound`, False if at most.
-        format_spec: Format of the value.
-    """
-
-    label: str
-    value: Callable[[Results], float | None]
-    bound: float
-    published: float | None = None
-    published_as: str = ""
-    is_lower_bound: bool = True
-    format_spec: str = ",.0f"
-
-    def format_row(self, measured: Results, *, is_trial: bool, is_other_gpu: bool) -> str:
-        """Format a Markdown row: label, value, goal, verdict and the published value."""
-        value = None
-        with suppress(KeyError):
-            value = self.value(measured)
-
-        if value is None:
-            value_text = "–"
-            verdict = "not measured"
-        else:
-            value_text = format(value, self.format_spec)
-            is_reached = value >= self.bound if self.is_lower_bound else value <= self.bound
-            verdict = "reached" if is_reached else "missed"
-            if is_trial:
-                verdict = "trial"
-            elif is_other_gpu and self.published is not None:
-                verdict = "other GPU"
-
-        relation = "≥" if self.is_lower_bound else "≤"
-        goal_text = f"{relation} {self.bound:{self.format_spec}}"
-        published_text = "" if self.published is None else f"{self.published:{self.format_spec}} ({self.published_as})"
-        return f"| {self.label:48s} | {value_text:>9s} | {goal_text:>11s} | {verdict:12s} | {published_text:>9s} |"
-
-
-def _throughput(run: str, *, baseline: str | None = None) -> Callable[[Results], float]:
-    """Build a getter for a run's throughput in tokens per second, or relative to a baseline run."""
-
-    def get_throughput(results: Results) -> float:
-        throughput = results[run]["targets_per_second"]
-        if baseline is None:
-            return throughput
-        return throughput / results[baseline]["targets_per_second"]
-
-    return get_throughput
 
 
 def _compute_cuda_graph_loss_error(results: Results) -> float:
@@ -170,55 +105,6 @@ def _do_graph_losses_agree(results: Results) -> bool | None:
     if any(results.get(name, {}).get("status") != "measured" for name in COMPARED_RUNS):
         return None
     return _compute_cuda_graph_loss_error(results) <= GRAPH_TOLERANCE
-
-
-def _get_peak_gib(results: Results) -> float:
-    return results["20m"]["peak_memory_bytes"] / 2**30
-
-
-def _find_maximum(key: str, results: Results) -> float | None:
-    """Find the maximum of a measurement over all runs that have it."""
-    values = [run[key] for run in results.values() if run.get(key) is not None]
-    return max(values, default=None)
-
-
-# The published values are from doc/performance/gh200/performance.csv in abeb722: three runs each, with tiny-llm's
-# fused backend or its older native backend.
-_FUSED = "fused, median"
-_limit = partial(Goal, is_lower_bound=False)
-GOALS = (
-    Goal("20m, 128 × 1024 tokens per update: tokens/s", _throughput("20m"), 1.9e6, 1.842e6, _FUSED),
-    _limit("20m, peak memory: GiB", _get_peak_gib, 12, 20.5, "native, allocated", format_spec=".1f"),
-    Goal("90m, 32 × 1024 tokens per update: tokens/s", _throughput("90m"), 513e3, 513e3, "fused, best; median 505,000"),
-    Goal(
-        "packed-4 vs one model, same batch",
-        _throughput("packed-4", baseline="20m"),
-        0.98,
-        0.98,
-        _FUSED,
-        format_spec=".2f",
-    ),
-    Goal(
-        "packed-8 vs one model, same batch",
-        _throughput("packed-8", baseline="20m"),
-        0.96,
-        0.94,
-        _FUSED,
-        format_spec=".2f",
-    ),
-    Goal("20m, 11 × 512 as a CUDA graph: tokens/s", _throughput("accumulation-graph"), 900e3, 854e3, _FUSED),
-    Goal("20m, 11 × 512, no CUDA graph: tokens/s", _throughput("accumulation"), 119e3, 119e3, "native, median"),
-    _limit(
-        "max relative loss difference, graph vs no graph",
-        _compute_cuda_graph_loss_error,
-        GRAPH_TOLERANCE,
-        format_spec=".1e",
-    ),
-    _limit("recompilations after warm-up, max over runs", partial(_find_maximum, "recompilations"), 0),
-    _limit(
-        "host syncs per update, max over runs", partial(_find_maximum, "host_syncs_per_update"), 0, format_spec=".2f"
-    ),
-)
 
 
 def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
@@ -336,7 +222,7 @@ def _run_command(name: str, output_path: Path, *, is_trial: bool, limit_seconds:
 
 
 def format_page(results: Results, *, is_trial: bool) -> str:
-    """Format a Markdown section with the command, the machine, the results of the checks and one row per goal."""
+    """Format a Markdown section with the command, the machine, the results of the checks and one row per run."""
     measured = {name: result for name, result in results.items() if result["status"] == "measured"}
     environments = [result["environment"] for result in measured.values() if "environment" in result]
     machine = _format_machine(environments[0]) if environments else ""
@@ -379,12 +265,21 @@ def format_page(results: Results, *, is_trial: bool) -> str:
     if results.get("tuner", {}).get("status") == "error":
         lines.append("The tuner saved no `runtime=tuned`; see its error in the output. Training does not need it.")
 
-    gpu = environments[0]["hardware"]["gpu"] if environments else None
-    is_other_gpu = gpu is not None and GOAL_GPU not in gpu["name"]
-    lines += ["", f"| | llama_c4 | goal on an {GOAL_GPU} | verdict | tiny-llm, GH200 |", "|---|---:|---:|---|---:|"]
-    for goal in GOALS:
-        lines.append(goal.format_row(measured, is_trial=is_trial, is_other_gpu=is_other_gpu))
+    lines += ["", "| run | tokens/s | peak GiB | recompilations | host syncs per update |", "|---|--:|--:|--:|--:|"]
+    for name, result in measured.items():
+        if name in RUN_OVERRIDES:
+            lines.append(_format_row(name, result))
     return "\n".join(lines) + "\n"
+
+
+def _format_row(name: str, result: Result) -> str:
+    peak_bytes = result.get("peak_memory_bytes")
+    peak_gib = None if peak_bytes is None else peak_bytes / 2**30
+    values = (result["targets_per_second"], peak_gib, result.get("recompilations"), result.get("host_syncs_per_update"))
+    cells = [name]
+    for value, format_spec in zip(values, (",.0f", ".1f", ".0f", ".2f"), strict=True):
+        cells.append("–" if value is None else format(value, format_spec))
+    return f"| {' | '.join(cells)} |"
 
 
 def _format_machine(environment: Mapping[str, Any]) -> str:

@@ -35,7 +35,7 @@ def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pyte
     line = json.loads(records.read_text())
     assert (line["benchmark"], line["run"], line["status"]) == ("gpu_suite", "packed-4", "measured")
     (output_dir,) = (tmp_path / "outputs/gpu_suite").iterdir()
-    assert (output_dir / "page.md").read_text().count("not measured") == 9
+    assert "| packed-4 |" in (output_dir / "page.md").read_text()
     assert "Zen of Python" in (output_dir / "parity.txt").read_text()
 
 
@@ -195,16 +195,8 @@ def test_cuda_graph_must_finish_with_the_same_losses(with_graph, exit_code, mess
     assert message in capsys.readouterr().out
 
 
-def test_broken_cuda_graph_misses_the_loss_goal() -> None:
-    result = {"status": "measured", "targets_per_second": 1e6}
-    for losses, verdict in (([10.4, 9.81], "reached"), ([10.4, 10.4], "missed")):
-        results = {"accumulation": result | {"losses": [10.4, 9.8]}, "accumulation-graph": result | {"losses": losses}}
-        (row,) = (line for line in format_page(results, is_trial=False).splitlines() if "loss difference" in line)
-        assert cells(row)[3] == verdict
-
-
 @pytest.mark.slow
-def test_runs_have_the_batch_sizes_of_their_goals() -> None:
+def test_runs_have_the_published_batch_sizes() -> None:
     configs = {name: compose_config(build_run_overrides(name, is_trial=False)) for name in RUN_OVERRIDES}
     batches = {name: config.training.batch_tokens for name, config in configs.items()}
     assert batches == {
@@ -213,29 +205,20 @@ def test_runs_have_the_batch_sizes_of_their_goals() -> None:
     }  # fmt: skip
 
 
-def test_page_marks_goals_as_reached_missed_or_not_measured() -> None:
+def test_page_has_a_row_for_each_measured_run() -> None:
     environment = {"hardware": {"cpu": "C", "gpu": None}, "versions": {"torch": "2"}, "precision": "bfloat16"}
-
-    def measured(rate: float, syncs: float) -> Result:
-        numbers = {"targets_per_second": rate, "peak_memory_bytes": 9 * 2**30, "recompilations": 0}
-        return {"status": "measured", "environment": environment, "host_syncs_per_update": syncs, **numbers}
-
-    results = {"20m": measured(2.4e6, 0), "packed-4": measured(2.4e6, 1), "90m": {"status": "time_out", "reason": "…"}}
+    numbers = {"targets_per_second": 2.4e6, "peak_memory_bytes": 9 * 2**30, "recompilations": 0}
+    measured = {"status": "measured", "environment": environment, **numbers}
+    results = {
+        "20m": measured | {"host_syncs_per_update": 0.5},
+        "packed-4": measured | {"host_syncs_per_update": None},
+        "90m": {"status": "time_out", "reason": "…"},
+        "tuner": {"status": "measured", "reason": "exit code 0"},
+    }
     text = format_page(results, is_trial=False)
-    assert "torch 2" in text and "were not all compared" in text
-    assert "do not all agree" in format_page({"parity": {"status": "error", "reason": "exit code 1"}}, is_trial=False)
-    assert [cells(row)[3] for row in text.splitlines() if row.startswith("| ")][1:] == [
-        "reached",
-        "reached",
-        "not measured",
-        "reached",
-        *["not measured"] * 4,
-        "reached",
-        "missed",
+    assert [cells(row) for row in text.splitlines() if row.startswith("| ")][1:] == [
+        ["20m", "2,400,000", "9.0", "0", "0.50"],
+        ["packed-4", "2,400,000", "9.0", "0", "–"],
     ]
-    assert "--runs 90m" in text
-
-    environment["hardware"] = {"gpu": {"name": "Tesla T4", "driver": "580"}}
-    text = format_page({"20m": measured(5e4, 1)}, is_trial=False)
-    verdicts = [cells(row)[3] for row in text.splitlines() if row.startswith("| ")]
-    assert verdicts[1:3] == ["other GPU"] * 2 and verdicts[-2:] == ["reached", "missed"]
+    assert "torch 2" in text and "were not all compared" in text and "--runs 90m" in text
+    assert "do not all agree" in format_page({"parity": {"status": "error", "reason": "exit code 1"}}, is_trial=False)
