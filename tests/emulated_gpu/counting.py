@@ -55,7 +55,7 @@ def train_without_values(overrides: list[str]) -> int:
 
 
 def skip_autotuning() -> None:
-    """Compile each Triton kernel for one block size, which no counter depends on. `test_traffic` compiles them all."""
+    """Compile each Triton kernel for one block size, which no counter depends on."""
     from torch._inductor.runtime import triton_heuristics
 
     unique_configs = triton_heuristics.unique_configs
