@@ -123,10 +123,20 @@ def test_each_requested_observer_needs_its_own_recorded_one_under_any_name(confi
     saved = observe("mark")
     assert list_missing_outputs(saved, observe("renamed")) == []
     assert list_missing_outputs(saved, observe()) == []
-    assert list_missing_outputs(saved, observe("mark", "second")) == [
-        "callbacks.second (marks.Mark) with these arguments"
-    ]
+    assert list_missing_outputs(saved, observe("mark", "second")) == ["callbacks.second (marks.Mark)"]
     assert list_missing_outputs(saved, observe("mark", class_path="marks.Other")) == ["callbacks.mark (marks.Other)"]
+
+
+def test_an_observer_has_other_arguments_only_if_it_replaces_a_recorded_one(config):
+    def observe(**sizes):
+        callbacks = {
+            name: CallbackConfig(class_path="marks.Mark", init_args={"size": size}) for name, size in sizes.items()
+        }
+        return apply_settings(config, {"callbacks": callbacks})
+
+    saved = observe(mark=1)
+    assert list_missing_outputs(saved, observe(mark=2)) == ["callbacks.mark (marks.Mark) with these arguments"]
+    assert list_missing_outputs(saved, observe(added=2, mark=1)) == ["callbacks.added (marks.Mark)"]
 
 
 @pytest.mark.parametrize("affects_training", [False, True])
