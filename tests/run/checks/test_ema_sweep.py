@@ -27,6 +27,8 @@ def test_new_sweep_needs_a_choice_of_weights():
     check([0.02, 0.1], is_new=(False, True))
     check([0.1, 0.1])
     check(["null", 0.1])
+    with pytest.raises(ConfigError, match=r"evaluation\.weights=ema and remove the value null"):
+        check(["null", 0.02, 0.1], is_new=(True, True, True))
 
 
 def test_optimum_is_that_of_the_emas_loss(tmp_path, capsys):
