@@ -14,6 +14,7 @@ from itertools import chain, filterfalse
 from pathlib import Path
 from typing import Any
 
+from llama_c4.config.environment_text import fill_references
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
@@ -108,7 +109,8 @@ def _list_paths(content: Any) -> list[Path]:
     texts: set[str] = set()
 
     def collect(text: str) -> str:
-        texts.update([text, *(match[2] for match in _KEY.finditer(text))])
+        filled = fill_references(text)  # as the observer gets it back
+        texts.update([filled, *(match[2] for match in _KEY.finditer(filled))])
         return text
 
     map_texts(content, collect)

@@ -144,8 +144,8 @@ def test_an_observer_that_remembers_its_folder_is_left_to_start_afresh(config):
 # --- a branch ---------------------------------------------------------------------------------------------------------
 
 
-def branch(config, *names, parent=PARENT, folder=CHILD, changes=None, saved=None, **status):
-    """Branch from a run that was trained in `PARENT` and is now in `parent`. Return the new paths or the error."""
+def inherit(config, *names, parent=PARENT, folder=CHILD, changes=None, saved=None, **status):
+    """Branch from a run that was trained in `PARENT` and is now in `parent`. Return the callbacks' new state."""
     write_status(parent, **status)
     folder.mkdir(exist_ok=True)
     state_file = parent / "checkpoints/epoch-0002/state.pt"
@@ -159,8 +159,13 @@ def branch(config, *names, parent=PARENT, folder=CHILD, changes=None, saved=None
         weights=SimpleNamespace(checkpoint=SimpleNamespace(state_file=state_file)),
     )
     state = remember([str(PARENT / name) for name in names], PARENT.absolute()) | (saved or {})
+    return inherit_remembered_files(state, source, apply_settings(place(config, folder), changes or {}))
+
+
+def branch(*args, **kwargs):
+    """Call `inherit`, and return the new paths or the error."""
     try:
-        return recall(inherit_remembered_files(state, source, apply_settings(place(config, folder), changes or {}))), ""
+        return recall(inherit(*args, **kwargs)), ""
     except CheckpointError as error:
         return [], str(error)
 
@@ -236,6 +241,14 @@ def test_a_place_outside_the_run_folder_stops_a_branch_if_the_parent_has_written
 def test_a_folder_in_the_working_directory_stops_a_branch_unless_its_name_is_a_word(config, name, is_refused):
     write_file(Path(name, "model.pt"), START_TIME + 1)
     assert bool(branch(config, saved=remember(name))[1]) == is_refused
+
+
+@pytest.mark.parametrize("text", ["kept/${oc.env:TAG}.pt", "callbacks.mine.losses['kept/${oc.env:TAG}.pt']"])
+def test_an_observer_starts_afresh_if_a_variable_names_the_parents_file(config, text, monkeypatch):
+    monkeypatch.setenv("TAG", "muon_ablation")
+    write_file(Path("kept/muon_ablation.pt"), START_TIME + 1)
+    observer = {"state": text, "memory": {"folder": None, "entries": []}}
+    assert inherit(config, saved={"callbacks": {"mine": observer}})["callbacks"]["mine"]["memory"]["folder"]
 
 
 def test_a_file_that_only_the_second_rank_remembers_stops_a_branch(config):
