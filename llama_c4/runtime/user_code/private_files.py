@@ -1,6 +1,5 @@
 """Keep the modules that Git ignores, such as `keys.py`, out of exports."""
 
-import os
 import shlex
 import shutil
 from functools import cache
@@ -42,7 +41,7 @@ def _is_ignored(file: str, root: Path) -> bool:
 
 def _check_readable(file: str, root: Path) -> None:
     """Raise ConfigError if a folder is in a checkout that Git refuses to read, such as another user's."""
-    checkouts = [folder for folder in (root, *root.parents) if os.access(folder / ".git/HEAD", os.F_OK)]
+    checkouts = [folder for folder in (root, *root.parents) if _is_checkout(folder)]
     if not checkouts or shutil.which("git") is None:
         return
     checkout = checkouts[0]
@@ -53,3 +52,8 @@ def _check_readable(file: str, root: Path) -> None:
             f"`git -C {quoted} status` shows the cause. If you trust the owner of that checkout, run "
             f"`git config --global --add safe.directory {quoted}`."
         )
+
+
+def _is_checkout(folder: Path) -> bool:
+    """Check for Git's folder, or for the file that names it in a worktree or a submodule."""
+    return (folder / ".git/HEAD").is_file() or (folder / ".git").is_file()

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.config.errors import ConfigError
 from llama_c4.runtime.user_code.private_files import is_private
 from tests.user_project import open_project
 
@@ -57,3 +58,13 @@ def test_module_is_exported_without_git(project, has_program, monkeypatch):
         start_git(".", "keys.py")
         monkeypatch.setenv("PATH", "")
     assert not is_private("keys.py", RUN)
+
+
+@pytest.mark.parametrize("options", [[], ["--separate-git-dir", "../repository"]], ids=["folder", "file"])
+def test_a_checkout_that_git_refuses_to_read_is_an_error(project, options, monkeypatch):
+    subprocess.run(["git", "init", "-q", *options], check=True)
+    monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
+    monkeypatch.setenv("GIT_CONFIG_NOSYSTEM", "1")
+    with pytest.raises(ConfigError, match=r"keys\.py.*safe\.directory"):
+        is_private("keys.py", RUN)
