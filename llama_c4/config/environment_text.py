@@ -13,7 +13,7 @@ from typing import Any
 
 from omegaconf.resolvers import oc
 
-from llama_c4.config.errors import DivergedError, UserError
+from llama_c4.config.errors import ConfigError, DivergedError, UserError
 
 ENVIRONMENT_ERROR = (
     "this text comes from an environment variable, and the run would store and export it. If it is a secret, read "
@@ -93,5 +93,7 @@ def hide_variables_in_errors(arguments: Any, error_type: type[Exception]) -> Ite
         messages = "".join(traceback.format_exception(error, limit=0))
         if isinstance(error, DivergedError) or hide_words(names, messages) == messages:
             raise
-        message = str(error) if isinstance(error, UserError) else "".join(traceback.format_exception(error))
+        if isinstance(error, UserError):  # it keeps its exit code
+            raise ConfigError(hide_words(names, str(error))) from None
+        message = "".join(traceback.format_exception(error))
         raise error_type(hide_words(names, message)) from None

@@ -6,7 +6,8 @@ from omegaconf import OmegaConf
 from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.composition.draft import finish
 from llama_c4.config.composition.hydra_compose import compose_hydra
-from llama_c4.config.errors import ConfigError
+from llama_c4.config.environment_text import hide_variables_in_errors
+from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.run.checks.new_runs import check_new_runs
 from llama_c4.run.compose import compose_config
@@ -129,3 +130,10 @@ def test_new_cache_of_a_class_with_such_text_is_refused():
 def test_run_that_has_stored_the_text_has_the_same_observer():
     assert not list_missing_outputs(compose_hook(TOKEN), compose_hook(REFERENCE))
     assert list_missing_outputs(compose_hook("other"), compose_hook(REFERENCE))
+
+
+def test_a_users_error_that_quotes_a_variable_keeps_its_exit_code(monkeypatch):
+    monkeypatch.setenv("TAG", "muon_ablation")
+    with pytest.raises(UserError) as raised, hide_variables_in_errors(["${oc.env:TAG}"], TrainingError):
+        raise CheckpointError("muon_ablation.pt is corrupt")
+    assert "muon_ablation" not in str(raised.value)
