@@ -11,10 +11,10 @@ from llama_c4.commands.main import main
 from llama_c4.run.checks.estimate import estimate_run_memory
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.tools.profiling.timed_run import train_briefly
 from llama_c4.training_plan import Update
 from tests.emulated_gpu.controls import get_variable
 from tests.emulated_gpu.operators import stop_computing
+from tests.tools.profiling.brief_training import train_briefly
 
 COUNTED = ("launches", "waits", "replays", "faults")
 

@@ -13,12 +13,12 @@ from llama_c4.run.checks.memory_probe import measure_memory
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.runtime.hardware.memory import release_gpu_memory
-from llama_c4.tools.profiling.timed_run import train_briefly
 from tests.emulated_gpu.comparison import LLAMA, Gpus, assert_exit, measure_difference, train, train_on_gpus
 from tests.emulated_gpu.counting import train_without_values
 from tests.emulated_gpu.machine import EmulatedGpus
 from tests.emulated_gpu.operators import stop_computing
 from tests.tiers import release_after_first_case
+from tests.tools.profiling.brief_training import train_briefly
 
 pytestmark = [pytest.mark.emulated_gpu, pytest.mark.slow]
 

@@ -165,15 +165,6 @@ def resolve_settings(config: RunConfig) -> Result:
     return {"device": runtime.device.type, "machine_settings": settings, "is_memory_measured": is_memory_measured}
 
 
-def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: Callable[[Update], None]) -> None:
-    """Run the training loop for a few updates on random tokens, calling `on_update` after each."""
-    config = _shorten_run(config, updates, batch_tokens=config.training.batch_tokens)
-    plan = build_plan_without_schedule_checks(config)
-    stream = build_synthetic_stream(config, runtime.device)
-    engine = _build_calibrated_engine(config, runtime, plan, stream)
-    _train(engine, stream, config, plan, CallbackLogger(on_update))
-
-
 def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, stream: Stream) -> Engine:
     """Build the run's engine, with its auxiliary losses but without its callbacks.
 

@@ -8,10 +8,11 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.run.compose import compose_config
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tools.profiling.protocol import MeasuredRun, TimingProtocol
-from llama_c4.tools.profiling.timed_run import measure, train_briefly
+from llama_c4.tools.profiling.timed_run import measure
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.training_plan import Update
 from tests.micro_run import DATA, SHAPE
+from tests.tools.profiling.brief_training import train_briefly
 
 
 @pytest.mark.slow
