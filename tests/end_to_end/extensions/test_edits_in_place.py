@@ -5,6 +5,7 @@ import pytest
 import llama_c4
 from llama_c4.config.errors import CheckpointError
 from llama_c4.storage.checkpoint.weights import load_weights
+from llama_c4.trainer.callbacks.run_edits import RunEdits
 from tests.end_to_end.extensions.callback_project import (
     KEEP_CHECKPOINTS,
     CallbackProject,
@@ -199,6 +200,18 @@ def test_a_statistic_or_a_cache_does_not_block_loading(project, arguments):
             llama_c4.load(folder)
     else:
         assert llama_c4.load(folder) is not None
+
+
+@pytest.mark.slow
+def test_a_checkpoint_without_edits_in_place_resumes_and_loads(project, monkeypatch):
+    use_net(project)
+    edit = use("mine.Execute", trains=True, code="model.scales[0] = 0.5")
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(RunEdits, "follow_contents", lambda self: None)
+        stopped = project.stop("parts", *edit)
+        assert not list_edited_attributes(stopped)
+    assert llama_c4.load(stopped) is not None
+    assert list_edited_attributes(project.train("parts", *edit)) == ["scales"]
 
 
 def test_a_mask_in_a_dictionary_that_was_empty_blocks_loading(project):
