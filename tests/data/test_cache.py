@@ -1,5 +1,6 @@
 """Reading a token cache: reads across shards, and detection of every kind of corruption."""
 
+import hashlib
 import json
 from pathlib import Path
 from typing import Any
@@ -8,7 +9,13 @@ import numpy as np
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import MANIFEST_FILE, TokenCache, compute_manifest_identity, get_partial_path
+from llama_c4.data.cache import (
+    MANIFEST_FILE,
+    TokenCache,
+    compute_manifest_identity,
+    get_partial_path,
+    hash_training_prefix,
+)
 from tests.data.small_cache import SHARD_TOKENS, TRAIN_TOKENS, small_tokens, write_cache
 
 
@@ -47,6 +54,14 @@ def test_sequences_are_shifted_by_one_token_and_share_their_look_ahead(cache: To
 def test_the_number_of_full_sequences_counts_the_look_ahead_token(tmp_path: Path, tokens: int, sequences: int) -> None:
     cache = write_cache(tmp_path / "c", train=small_tokens(tokens))
     assert cache.train.num_sequences(4) == sequences
+
+
+def test_the_hash_of_a_long_prefix_covers_exactly_its_tokens(tmp_path: Path) -> None:
+    count = 2**22 + 100  # more than is read at once
+    tokens = np.zeros(count + 100, np.uint16)
+    tokens[-200:] = small_tokens(200)
+    cache = write_cache(tmp_path / "c", train=tokens, shard_tokens=len(tokens))
+    assert hash_training_prefix(cache, count) == hashlib.sha256(tokens[:count]).hexdigest()
 
 
 def test_short_reads_are_completed(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:

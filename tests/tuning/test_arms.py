@@ -51,6 +51,13 @@ def test_grown_study_orders_its_stages_by_budget_and_then_by_size():
     assert list(grown.stages) == ["20m", "50m", "90m", "20m-tpp40", "50m-tpp40", "90m-tpp40"]
 
 
+def test_an_arm_that_differs_only_at_a_later_size_is_a_new_arm():
+    stored, _ = define("model=20m,50m", arms=["base=", "wide=model.intermediate_size=1024,2048"])
+    request = parse_request([], named_arms=["wider=model.intermediate_size=1024,3072"])
+    grown = Growth(stored, request, []).definition
+    assert grown.arms == {**stored.arms, "wider": ("model.intermediate_size=1024,3072",)}
+
+
 def test_lists_become_sizes_arms_and_seeds():
     definition, others = define(
         *("optimizer=adamw,muon", "model=20m,50m", "runtime.seed=range(41,44)", "data=markov", "hydra/launcher=debug"),

@@ -72,6 +72,13 @@ def test_compilation_counts_only_without_hooks():
     assert name_implementation(runtime, model, needs_logits=False, uses_cuda_graph=False) == "modules"
 
 
+def test_a_loss_that_reads_the_logits_leaves_the_fast_path():
+    model = tiny_llama()
+    runtime = tiny_runtime()
+    assert name_implementation(runtime, model, needs_logits=False, uses_cuda_graph=False) == "fast path"
+    assert name_implementation(runtime, model, needs_logits=True, uses_cuda_graph=False) == "modules"
+
+
 def test_only_an_edited_copy_gets_the_warning_about_its_initialization(lab, caplog):
     lab.write("edited.py", Path("plain.py").read_text().replace("F.silu", "F.gelu"))
     lab.write("child.py", "import plain\n\nclass Llama(plain.Llama):\n    pass\n")

@@ -80,6 +80,13 @@ def test_the_long_loss_equals_a_float64_calculation(lab, overrides):
     assert all(file.read_bytes() == content for file, content in files.items())
 
 
+def test_a_sequence_with_more_tokens_than_a_usual_batch_is_evaluated_alone(lab):
+    lab.train("evaluation.batch_size=1")
+    lab.run("evaluate", str(RUN), LONG, "--subset")
+    (record,) = read_evaluations()
+    assert (record["context_length"], record["batch_size"]) == (64, 1)
+
+
 @pytest.mark.slow
 def test_a_long_loss_never_stands_in_for_a_missing_final_loss(lab):
     lab.train("evaluation.full_at_end=false")
