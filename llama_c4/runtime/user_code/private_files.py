@@ -13,9 +13,6 @@ from llama_c4.runtime.user_code.modules import find_modules, get_module_name
 
 logger = get_logger(__name__)
 
-_ANY_MODULE = "any.module.py"
-"""No module can have this name, so Git ignores it only together with the whole import root."""
-
 
 def is_private(file: str, folder: Path) -> bool:
     """Check whether an export omits a recorded file, such as `models/keys.py`, of the run or study in a folder."""
@@ -30,10 +27,12 @@ def is_private(file: str, folder: Path) -> bool:
 @cache  # an export asks once for each run
 def _is_ignored(file: str, root: Path) -> bool:
     undo_after_call(_is_ignored.cache_clear)
-    ignored = run_git(root, "check-ignore", "--", file, _ANY_MODULE)
-    if ignored is None:  # Git also exits with an error if it ignores neither name
+    ignored = run_git(root, "check-ignore", "--", file)
+    if ignored is None:  # Git also exits with an error if it does not ignore the file
         _check_readable(file, root)
-    if ignored is None or _ANY_MODULE in ignored:
+        return False
+    kept_files = run_git(root, "ls-files", "--cached", "--others", "--exclude-standard")
+    if kept_files == "":  # Git ignores the whole import root
         return False
     logger.warning(f"the export omits {file}, which Git ignores. If it has no secret, add it with `git add --force`.")
     return True

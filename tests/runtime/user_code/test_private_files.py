@@ -46,6 +46,12 @@ def test_module_that_was_added_by_force_is_exported(project):
     assert not is_private("keys.py", RUN)
 
 
+@pytest.mark.parametrize("everything", ["*", "/*", "*.py"])
+def test_module_outside_an_allowlist_is_private(project, everything):
+    start_git(".", f"{everything}\n!public.py")
+    assert is_private("keys.py", RUN) and not is_private("public.py", RUN)
+
+
 def test_module_of_an_ignored_import_root_is_exported(project):
     start_git("..", "project/")
     assert not is_private("keys.py", RUN)
