@@ -15,7 +15,7 @@ from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run.checks.llama_patches import check_llama_patches
 from llama_c4.run.checks.optimizer_findings import examine_run
 from llama_c4.run.code_changes import collect_code
-from llama_c4.run.state import SKIP_OVERRIDE, RunState, list_output_errors
+from llama_c4.run.state import RunState, accepts_missing_outputs, list_output_errors
 from llama_c4.run.sweep import Job
 from llama_c4.runtime.user_code.main_module import MAIN
 from llama_c4.tuning.arm_settings import is_class_default
@@ -49,7 +49,7 @@ class Preview:
         self._configured = configured
         self._code_change = code_change
         study = configured.study
-        self._needs_outputs = not is_resumed and SKIP_OVERRIDE not in study.tuning.definition.overrides
+        self._needs_outputs = not is_resumed and not accepts_missing_outputs(study.tuning.definition.overrides)
         ledger = Ledger(study.folder)
         counted: set[str] = set()
         if configured.stored is not None:

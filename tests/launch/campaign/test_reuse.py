@@ -631,6 +631,7 @@ def test_other_arguments_of_an_observer_stop_a_campaign_until_they_are_accepted(
         campaign("first", callback, "+callbacks.size.p=1", exit_code=2, **options)
         assert re.search("(?s)run.on_finished=skip.*--folder", capsys.readouterr().err)
         campaign("first", callback, "+callbacks.size.p=1", "run.on_finished=skip", **options)
+        campaign("first", callback, "+callbacks.size.p=1", "++run.on_finished=skip", **options)
 
 
 def test_a_run_with_more_measurements_or_without_text_samples_is_reused(campaign, forecast):
