@@ -323,3 +323,56 @@ def test_an_inherited_word_is_not_taken_for_the_parents_folder(config):
 def test_a_branch_in_the_place_of_its_moved_parent_keeps_its_arguments(config):
     arguments = {"file": "outputs/parent/keep"}
     check_arguments(config, arguments, arguments, parent=Path("outputs/old"), folder=PARENT)
+
+
+@pytest.mark.parametrize(
+    ("path", "is_refused"),
+    [
+        ("callbacks.other.file", True),
+        ("model.file", True),
+        ("callbacks.mine.file", False),
+        ("callbacks.mine[0]", False),
+    ],
+)
+def test_an_attribute_stops_a_branch_unless_its_callback_restarts(config, path, is_refused):
+    write_file(Path("kept/best.pt"), START_TIME)
+    other = CallbackConfig(class_path="mine.Best", init_args={}, affects_training=True)
+    saved = {"memory": {"entries": [(path, {"value": "kept/best.pt"})]}}
+    _, error = branch(config, saved=saved, changes={"callbacks": {"other": other}})
+    assert (f"{path} names" in error) == is_refused
+
+
+def test_a_file_from_on_train_start_stops_a_branch_only_if_a_callback_or_a_loss_continues(config):
+    write_file(Path("kept/best.pt"), START_TIME + 1)
+    saved = {"start_paths": ["kept/best.pt"]}
+    assert "on_train_start of callbacks.mine or callbacks.other names" in branch(config, saved=saved)[1]
+    assert not branch(config, saved=saved, changes={"callbacks": {}})[1]
+    with_loss = llama_c4.compose("model=tiny", "data=markov", "+aux_losses.z._target_=builtins.dict")
+    assert "on_train_start of aux_losses.z names" in branch(with_loss, saved=saved, changes={"callbacks": {}})[1]
+
+
+@pytest.mark.parametrize("code_change", ["refuse", "accept"])
+@pytest.mark.parametrize(("file", "starts_afresh"), [("kept/best.pt", True), ("data/table.txt", False)])
+def test_an_observer_starts_afresh_only_if_the_parent_has_written_its_file(config, file, starts_afresh, code_change):
+    write_file(Path("kept/best.pt"), START_TIME + 1)
+    write_file(Path("data/table.txt"), START_TIME - 1)
+    observer = {"state": None, "memory": {"folder": None, "entries": [("callbacks.watch.file", {"value": file})]}}
+    state = inherit(config, saved={"callbacks": {"watch": observer}}, changes={"run.code_change": code_change})
+    assert bool(state["callbacks"]["watch"]["memory"]["folder"]) == starts_afresh
+
+
+def test_a_subfolder_stops_a_branch_if_one_of_its_files_is_newer_than_the_checkpoint(config):
+    write_file(PARENT / "own/old.pt")
+    write_file(PARENT / "own/new.pt", CHECKPOINT_TIME + 1)
+    assert "own/new.pt" in branch(config, "own")[1]
+
+
+def test_a_folder_above_the_branch_does_not_stop_it(config):
+    assert not branch(config, saved=remember(str(Path.cwd())))[1]
+
+
+def test_a_file_from_the_second_in_which_the_parent_has_started_is_an_input(config):
+    write_file(Path("outputs/table.txt"), 0.5)
+    write_file(PARENT / "lineage.jsonl")
+    (PARENT / "lineage.jsonl").write_text(json.dumps({"time": "1970-01-01T00:00:00+0000"}) + "\n")
+    assert not branch(config, "../table.txt")[1]

@@ -206,3 +206,29 @@ def test_error_undoes_a_restore_and_what_follows_it(project):
     assert repr(sorted(vars(callback).items())) == before
     assert not hasattr(callback, "late")
     assert memory.started.entries == started
+
+
+@pytest.mark.parametrize(
+    ("factory", "expected"),
+    [
+        ("get_ema_avg_fn(0.75)", 2),
+        ("get_ema_multi_avg_fn(0.75)", 2),
+        ("get_swa_avg_fn()", 4),
+        ("get_swa_multi_avg_fn()", 4),
+    ],
+)
+def test_torchs_averaging_function_is_restored_with_its_decay(project, factory, expected):
+    update = f"self.rule = torch.optim.swa_utils.{factory}"
+    rule = resume(project, save_after_update(project, update), update).rule
+    average, latest, count = torch.tensor(0.0), torch.tensor(8.0), torch.tensor(1)
+    if "multi" in factory:
+        rule([average], [latest], count)
+    else:
+        average = rule(average, latest, count)
+    assert average == expected
+
+
+def test_an_averaging_function_whose_decay_can_change_is_an_obstacle(project):
+    callback, roots, memory = start(project, "self.rule = torch.optim.swa_utils.get_ema_avg_fn(torch.tensor(0.5))")
+    callback.update()
+    assert "callbacks.mine.rule" in memory.take(roots).obstacles

@@ -132,6 +132,8 @@ EDITS = {
     "made in forward": "model.rope.mul_(0.9)",
     "optimizer": "run.optimizer.window.append(run.step / 8)",
 }
+ALL_EDITS = "; ".join(code for kind, code in EDITS.items() if kind not in ("list", "tensor"))
+"""One edit of each attribute. A second one would have it saved even if the first were missed."""
 
 
 @pytest.fixture
@@ -151,10 +153,10 @@ def list_edited_attributes(folder):
 
 
 @slow_after_first_case
-@pytest.mark.parametrize("kind", EDITS)
+@pytest.mark.parametrize("kind", ["all", *EDITS])
 def test_an_edit_in_place_survives_two_resumes(project, kind):
     use_net(project)
-    edit = use("mine.Execute", trains=True, code=EDITS[kind])
+    edit = use("mine.Execute", trains=True, code=EDITS.get(kind, ALL_EDITS))
     whole = project.train("whole", *edit)
     project.stop("parts", *edit, sequences=8)
     parts = project.train_in_parts("parts", *edit)
@@ -290,4 +292,6 @@ def test_a_module_that_checkpoints_omit_is_named_in_the_first_attempt(project):
 
 
 def test_a_late_teacher_resumes_although_transformers_hash_differs_in_each_process(project):
-    assert read_loss(project.train_in_parts("run", *use("mine.Teaches", trains=True))) > 0
+    teaches = use("mine.Teaches", trains=True)
+    assert find_log_lines(project.stop("run", *teaches), "callbacks.mine.teacher: checkpoints omit")
+    assert read_loss(project.train("run", *teaches)) > 0
