@@ -1,13 +1,16 @@
 """A class's stored argument never has text from the environment. Numbers and paths stay."""
 
+import traceback
+from pathlib import Path
+
 import pytest
 from omegaconf import OmegaConf
 
 from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.composition.draft import finish
 from llama_c4.config.composition.hydra_compose import compose_hydra
-from llama_c4.config.environment_text import hide_variables_in_errors
-from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
+from llama_c4.config.environment_text import hide_variables, hide_variables_in_errors, hide_words
+from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError, TrainingError, UserError
 from llama_c4.config.stored import parse_config, to_yaml
 from llama_c4.run.checks.new_runs import check_new_runs
 from llama_c4.run.compose import compose_config
@@ -137,3 +140,48 @@ def test_a_users_error_that_quotes_a_variable_keeps_its_exit_code(monkeypatch):
     with pytest.raises(UserError) as raised, hide_variables_in_errors(["${oc.env:TAG}"], TrainingError):
         raise CheckpointError("muon_ablation.pt is corrupt")
     assert "muon_ablation" not in str(raised.value)
+
+
+def test_a_class_that_a_variable_names_is_stored_by_its_name(monkeypatch):
+    monkeypatch.setenv("CLASS", "builtins.dict")
+    config = compose_hook(
+        "{_target_:${oc.env:CLASS}}", "optim._target_=torch.optim.SGD", "+optim.a._target_=${oc.env:CLASS}"
+    )
+    assert config.callbacks["chat"].init_args == {"hook": {"_target_": "builtins.dict"}}
+    assert not config.run.overruled
+
+
+def test_such_text_stops_prepare_only_for_the_data_of_a_new_cache(monkeypatch):
+    def stop(data):
+        raise InterruptedError
+
+    monkeypatch.setattr("llama_c4.run.preparation.build_source", stop)
+    Path("stored").mkdir()
+    data = ["data._target_=builtins.dict", f"+data.key={REFERENCE}", "data.cache_dir=stored"]
+    optim = ["optim._target_=torch.optim.SGD", f"+optim.key={REFERENCE}", "data.cache_dir=new"]
+    for overrides in (data, optim):
+        with pytest.raises(InterruptedError):
+            run_preparation(compose_config(["model=tiny", *overrides]), verify=False)
+
+
+@pytest.mark.parametrize(("text", "is_hidden"), [("Zk3-qR9v", True), ("Zk3PqR9", False)])
+def test_only_a_text_of_eight_characters_or_more_is_hidden(text, is_hidden, monkeypatch):
+    monkeypatch.setenv("HOOK", text)
+    assert hide_variables(["UNSET_VARIABLE", "HOOK"], f"a {text}") == f"a {REFERENCE if is_hidden else text}"
+    monkeypatch.setenv("HOOK", f"https://chat.invalid/{text}")
+    assert (text not in hide_words(["UNSET_VARIABLE", "HOOK"], f"no /{text}")) == is_hidden
+
+
+@pytest.mark.parametrize("error", [DivergedError(TOKEN), OSError("no answer")], ids=["diverged", "without the text"])
+def test_a_divergence_and_an_error_without_the_text_stay_as_they_are(error):
+    with pytest.raises(type(error)) as raised, hide_variables_in_errors([REFERENCE], TrainingError):
+        raise error
+    assert raised.value is error
+
+
+@pytest.mark.parametrize("error_type", [OSError, CheckpointError])
+def test_no_traceback_shows_the_text_in_the_cause_of_an_error(error_type):
+    with pytest.raises((TrainingError, UserError)) as raised, hide_variables_in_errors([REFERENCE], TrainingError):
+        raise error_type("no answer") from ValueError(TOKEN)
+    output = "".join(traceback.format_exception(raised.value))
+    assert "no answer" in output and TOKEN not in output

@@ -134,7 +134,6 @@ def test_run_resumes_with_a_rotated_token_and_stores_neither(project, target, mo
     assert not list_leaks()
 
 
-@pytest.mark.slow
 def test_run_that_has_stored_its_token_resumes_with_its_observers_memory(project):
     project.stop("run", *notify(f"https://chat.invalid/{TOKEN}"))
     assert read_column(project.train("run", *notify()), "count") == list(range(1, 9))

@@ -31,6 +31,12 @@ def export(project, *arguments):
     assert "omits keys.py" in project.lab.output
 
 
+def test_the_script_of_a_dataset_names_the_module_that_it_lacks(project):
+    project.train("run", *NOTIFY)
+    export(project, "outputs", "--as", "dataset")
+    assert any(b"needs your own keys.py" in file.read_bytes() for file in Path("shared").glob("*.*"))
+
+
 @slow_after_first_case
 @pytest.mark.parametrize(
     ("source", "form"), [("outputs/run", "safetensors"), ("outputs/run", "dataset"), ("outputs", "dataset")]

@@ -19,14 +19,15 @@ from llama_c4.config.stored import to_yaml
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.data.cache import LATEST_LAYOUT, TokenCache, hash_training_prefix, identify_validation
 from llama_c4.log import log_once
-from llama_c4.run.cache_layout import check_tokens_comment, read_cache_layout
+from llama_c4.run.cache_layout import check_tokens_comment, format_tokens_comment, read_cache_layout
 from llama_c4.run.code_changes import record_run_code
 from llama_c4.storage import study_roles
 from llama_c4.tuning.arms import StageComposer
 from llama_c4.tuning.export.config_files import ConfigFiles
 from llama_c4.tuning.storage import read_study
+from tests.data.small_cache import small_tokens, write_cache
 from tests.exports import list_leaks
-from tests.micro_run import text_overrides
+from tests.micro_run import SHAPE, text_overrides
 from tests.tiers import slow_after_first_case
 from tests.tuning.study_folder import read_files, read_rows, run_until_killed
 from tests.user_project import open_project
@@ -433,3 +434,48 @@ def test_the_export_reports_the_folders_of_its_runs_once(lab, caplog):
     log_once.cache_clear()
     assert main(["export", "study", "--to", "copy"]) == 0
     assert sum(message.startswith("the export has outputs in") for message in caplog.messages) == 1
+
+
+def test_a_module_that_git_ignores_is_named_instead_of_exported(lab):
+    with open_project(Path.cwd()) as project:
+        project.write("keys.py", "TOKEN = 'xoxb7Zq81LmK'")
+        project.write("chat.py", "import keys\n\nclass Notify:\n    def on_train_end(self, run): ...\n")
+        project.write(".gitignore", "keys.py")
+        subprocess.run(["git", "init", "-q"], check=True)
+        assert lab.start("+callbacks.chat._target_=chat.Notify", "--no-speedup") == 0
+        for config in lab.trained:
+            record_run_code(config, run_folder(config), is_resumed=False)
+        export()
+    assert [file.name for file in Path("shared/repeat").glob("*.py")] == ["chat.py"]
+    assert "needs your own keys.py" in Path("shared/README.md").read_text().replace("\n", " ")
+
+
+@pytest.mark.parametrize(
+    ("cache_dir", "identity", "budget", "num_checked"),
+    [
+        ("cache", "own", 2048, 2049),
+        ("cache", "shorter", 2048, 2049),
+        ("cache", "own", 4096, 3000),
+        ("cache", "other", 2048, 1024),
+        ("deleted", "own", 2048, 1024),
+    ],
+    ids=["own", "extended", "exhausted", "replaced", "deleted"],
+)
+def test_the_check_covers_the_budgets_tokens_if_the_runs_cache_exists(
+    cache_dir, identity, budget, num_checked, tmp_path
+):
+    def write(name, *changed, length=3000):
+        tokens = small_tokens(length)
+        tokens[list(changed)] += 1
+        return write_cache(tmp_path / name, train=tokens, shard_tokens=4096, vocab_size=64, ancestors=(("shorter", 9),))
+
+    cache = write("cache")
+    environment = {"training_prefix": hash_training_prefix(cache), "validation_identity": identify_validation(cache)}
+    environment["cache_identity"] = cache.identity if identity == "own" else identity
+    config = llama_c4.compose(*SHAPE, "data=markov", "loader=v1", f"data.cache_dir={tmp_path / cache_dir}")
+    file = tmp_path / "prepare.yaml"
+    file.write_text(format_tokens_comment(environment, config, budget))
+    check_tokens_comment(file, write("later", num_checked, length=4000))
+    with pytest.raises(DataError, match="other tokens"):
+        check_tokens_comment(file, write("last", num_checked - 1))
+    assert format_tokens_comment({}, config, budget) == ""
