@@ -383,3 +383,21 @@ def test_optimizer_that_moves_the_parameters_ends_the_replays() -> None:
 )
 def test_user_code_is_an_obstacle_to_graphs(overrides: list[str], has_obstacle: bool) -> None:
     assert any(list_cuda_graph_obstacles(compose_config(["runtime.cuda_graph=auto", *overrides]))) is has_obstacle
+
+
+@pytest.mark.parametrize(
+    ("build_engine", "graphed_class"),
+    [
+        (sync_engine, GraphedSyncEngine),
+        (workers(), GraphedPackedEngine),
+        (full_batch("float32"), GraphedFullBatchEngine),
+    ],
+    ids=["sync", "packed", "full batch"],
+)
+def test_the_implementation_has_a_graph_unless_its_capture_has_failed(build_engine, graphed_class) -> None:
+    eager = build_engine().name_implementation()
+    engine = build_engine(partial(graphed_class, record=failing_capture))
+    assert engine.name_implementation() == f"{eager}, CUDA graph" and "graph" not in eager
+    engine.attach(log=print)
+    train(engine, limit=WARMUP_RUNS + 1)
+    assert engine.name_implementation() == eager

@@ -9,8 +9,13 @@ import torch
 
 import llama_c4
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.patch_record import find_llama_patches
+from llama_c4.config.instantiate import import_target
+from llama_c4.config.patch_record import find_llama_patches, note_target_import
+from llama_c4.log import log_once
 from llama_c4.model import llama
+from llama_c4.run.checks.llama_patches import check_llama_patches
+from llama_c4.run.compose import compose_config
+from llama_c4.run.loading.inference import open_run
 from tests.command_line import quiet_environment
 from tests.end_to_end.extensions.lab import BUDGET, read_loss
 from tests.micro_run import DATA, SHAPE
@@ -179,3 +184,58 @@ def test_the_hinted_launcher_completes_and_evaluates_a_stopped_study(lab, warm, 
     base, late_row, nope = read_rows()
     assert base["loss"] == read_rows("alone")[0]["loss"] != late_row["loss"]
     assert nope["loss"] == pytest.approx(late_row["loss"], abs=1e-5)
+
+
+def compose(*overrides):
+    return compose_config([*SHAPE, "data=markov", *overrides])
+
+
+def test_a_targets_patch_is_accepted_until_the_process_imports_another_target(lab):
+    configs = [compose(NOPE, f"runtime.seed={seed}", f"optim.lr={seed / 100}") for seed in (1, 2)]
+    import_target("model", "nope.NoPositions")
+    for config in configs:
+        check_llama_patches(config)
+    import_target("model", "tidy.Tidy")
+    with pytest.raises(ConfigError, match="apply_rope"):
+        check_llama_patches(configs[0])
+
+
+@pytest.mark.parametrize("target", [None, "tidy.Tidy", "__main__.Net"])
+def test_a_scripts_patch_gets_a_warning_until_a_run_replaces_it(lab, target, caplog):
+    log_once.cache_clear()
+    llama.apply_rope = eval("lambda x, rope: x", {"__name__": "__main__"})
+    if target:
+        note_target_import(target)
+    check_llama_patches(compose())
+    assert "apply_rope in Llama's files" in caplog.text
+    import_target("model", "nope.NoPositions")
+    note_target_import("tidy.Tidy")
+    with pytest.raises(ConfigError, match="apply_rope"):
+        check_llama_patches(compose())
+
+
+def test_a_patch_from_a_targets_module_is_refused_although_it_precedes_all_targets(lab):
+    importlib.import_module("nope")
+    import_target("model", "nope.NoPositions")
+    with pytest.raises(ConfigError, match="apply_rope"):
+        check_llama_patches(compose())
+
+
+def test_another_runs_patch_stops_each_use_of_a_model_except_the_check_for_a_job(lab):
+    lab.train("run.name=base")
+    import_target("model", "nope.NoPositions")
+    open_run(Path("outputs/base"), [], for_job=True)
+    with pytest.raises(ConfigError, match="apply_rope"):
+        llama_c4.load("outputs/base")
+    lab.run("analyse", "outputs/base", code=2)
+    assert "apply_rope" in lab.output
+    lab.train("-m", "runtime.seed=1,2", "hydra/launcher=packed", code=1)
+    assert "apply_rope" in lab.output and len(list_losses()) == 1
+
+
+def test_a_reload_is_not_a_patch(monkeypatch):
+    spec = importlib.util.spec_from_file_location("llama_c4.model.rope", sys.modules["llama_c4.model.rope"].__file__)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    monkeypatch.setitem(sys.modules, spec.name, module)
+    assert find_llama_patches() == {}
