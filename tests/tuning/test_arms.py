@@ -340,3 +340,26 @@ def test_models_of_different_classes_are_not_taken_for_sizes(tmp_path):
 def test_models_of_one_class_are_sizes(tmp_path):
     configured = configure(base=write_models(tmp_path, small="GatedAttention", large="GatedAttention"))
     assert configured.study.tuning.ladder == ["small", "large"]
+
+
+WIDE = "wide=model.intermediate_size="
+
+
+@pytest.mark.parametrize(
+    ("sizes", "values", "kept"),
+    [("20m,50m", "64,128", "64,128,256"), ("20m,50m,90m", "64,128,320", "64,128,320")],
+)
+def test_an_earlier_command_does_not_shorten_an_arms_list(sizes, values, kept):
+    stored, _ = define("model=20m,50m,90m", arms=["base=", f"{WIDE}64,128,256"])
+    request = parse_request([f"model={sizes}"], named_arms=["base=", f"{WIDE}{values}"])
+    assert Growth(stored, request, request.overrides).definition.arms["wide"] == (f"model.intermediate_size={kept}",)
+
+
+def test_a_list_needs_no_value_for_a_longer_budget_or_a_size_without_its_arm():
+    stored, _ = define("model=20m,50m", "training.tokens_per_parameter=20,40", arms=["base=", f"{WIDE}64,128"])
+    for stage, value in (("20m-tpp40", 64), ("50m-tpp40", 128)):
+        assert list_stage_arms(stored, stage)["wide"] == [f"model.intermediate_size={value}"]
+    grown = Growth(stored, parse_request(["model=20m,50m,90m"], named_arms=["base="]), []).definition
+    assert list_stage_arms(grown, "90m") == {"base": []}
+    with pytest.raises(ConfigError, match="has 3 for 2 sizes"):
+        define("model=20m,50m", "training.tokens_per_parameter=20,40", arms=["base=", f"{WIDE}64,128,256"])

@@ -6,6 +6,8 @@ import pytest
 import yaml
 
 from llama_c4.commands.main import main
+from llama_c4.tuning.export.config_files import ConfigFiles
+from llama_c4.tuning.storage import read_study
 from tests.tuning.study_folder import list_runs, read_rows
 
 KEY = "model.intermediate_size"
@@ -30,6 +32,9 @@ def list_shapes(configs):
 def test_each_size_takes_its_value_and_a_new_size_a_longer_list(lab, capsys):
     assert lab.start(*TWO_SIZES, *arms("40,72")) == 0
     assert list_shapes(lab.trained) == [(16, 32), (16, 40), (32, 64), (32, 72)]
+    assert f"{KEY}=72" in yaml.safe_load(Path("study/deeper.yaml").read_text())["arms"]["wide"]
+    study = read_study(Path("study"))
+    assert ConfigFiles(study).clean_arm(study.tuning.definition.arms["wide"]) == [f"{KEY}=40,72"]
     runs, rows = list_runs(), read_rows()
 
     assert lab.tune(*THREE_SIZES) == 2 and f"{KEY}=40,72" in capsys.readouterr().err

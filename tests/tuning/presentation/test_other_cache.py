@@ -3,6 +3,7 @@
 import csv
 import json
 import shutil
+from contextlib import nullcontext
 from pathlib import Path
 from statistics import fmean
 
@@ -12,6 +13,8 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.errors import UserError
 from llama_c4.config.stored import load_config
+from llama_c4.results.runs.evaluations import find_cache
+from tests.data.small_cache import write_cache
 from tests.tuning.study_folder import chart_of, read_files, read_rows
 
 DIGEST = "0123456789abcdef"
@@ -23,7 +26,7 @@ def compute_loss(config):
     return 6 - 0.5 * (config.optim.name == "sgd") - 0.01 * config.model.hidden_size - config.optim.lr + noise
 
 
-def store_losses(cache_dir="caches/code", digest=DIGEST, **changes):
+def store_losses(cache_dir="caches/code", digest=DIGEST, compute_loss=compute_loss, **changes):
     """Write what `evaluate study data.cache_dir=CACHE` writes, and what an export needs."""
     for file in Path("study/confirm").rglob("result.json"):
         config = load_config(file.parent)
@@ -69,6 +72,10 @@ def test_the_table_and_figure_keep_the_study_and_take_the_caches_losses(lab, run
 
     chart = chart_of(cache=Path("code"))
     assert chart.estimates[0].value == sgd["difference"] and "on code" in chart.standalone_caption
+    text = " ".join(run("report", "study", "--cache", "code").split())
+    assert "On code, at" in text and "code (99 tokens)" in text and "nor retuning" in text
+    assert "final validation" not in text + chart.standalone_caption
+    assert "speedup" not in run("report", "study", "--cache", "code", "--arms", "sgd,adamw").lower()
     assert read_files("study") == files
 
 
@@ -98,17 +105,16 @@ def test_every_format_names_the_cache_also_in_an_export(lab, run, tmp_path, monk
     assert f"{rows[0]['loss']:.5}" in run("compare", "copy/confirm/size-1", "--cache", "code")
 
 
-@pytest.mark.slow
 def test_the_validation_split_chooses_among_near_ties(lab, run):
-    assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
-    definition = Path("study/campaign.yaml").read_text()
-    Path("ties.yaml").write_text(definition.replace("max_ties: 0", "max_ties: 2").replace("tie: 0.02", "tie: 0.2"))
-    shutil.rmtree("study")
+    search = {"seeds": [1, 2], "speedup": False, "bounds": {"optim.lr": [0.007, 0.014]}, "max_ties": 2, "tie": 0.2}
+    overrides = [text for text in lab.base if not text.startswith("runtime.seed")]
+    study = {"name": "ties", "overrides": overrides, "seeds": [42], "search": search, "stages": {"small": {}}}
+    Path("ties.yaml").write_text(json.dumps(study | {"arms": {"adamw": []}}))
     assert lab.tune("ties.yaml") == 0
-    store_losses()
+    store_losses(compute_loss=lambda config: 6 + config.optim.lr + 0.001 * config.runtime.seed)
     rates = {load_config(file.parent).optim.lr for file in Path("study/confirm").glob("*/*-adamw-*/result.json")}
     baseline = json.loads(run("report", "study", "--cache", "code", "--json"))["results"][0]
-    assert baseline["settings"] == read_rows()[0]["settings"] and baseline["settings"]["optim.lr"] < max(rates)
+    assert baseline["settings"] == read_rows()[0]["settings"] and baseline["settings"]["optim.lr"] > min(rates)
 
 
 @pytest.mark.slow
@@ -137,3 +143,68 @@ def test_no_option_mixes_in_the_validation_split(lab, run):
     assert "--out" in run("report", "study", "--cache", "code", "--out", "study/report.html", code=2)
     for command in ("report", "plot"):
         assert "compare --cache" in run(command, "study/confirm", "--cache", "code", code=2)
+
+
+def test_what_a_cache_cannot_show_is_an_error_with_the_hint_that_can_help(lab, run):
+    assert lab.start("--no-speedup") == 0
+    store_losses()
+    for options in ({"x": "tokens"}, {"x": "lr"}, {"y": "grad_norm"}, {"hue": "optim"}):
+        with pytest.raises(UserError, match="has only final losses"):
+            chart_of(cache=Path("code"), **options)
+    with pytest.raises(UserError, match="no differences along this axis"):
+        chart_of(cache=Path("code"), x="total_tokens")
+    assert "no two arms" in run("plot", "study", "--cache", "code", code=2)
+    for command, out in (("report", "study/report.html"), ("plot", "study/report_figures/a.pdf")):
+        assert "--out" in run(command, "study", "--cache", "code", "--out", out, code=2)
+        assert "compare --cache" in run(command, "study/confirm", "--cache", "code", code=2)
+
+    file = min(Path("study").rglob("evaluations.jsonl"))
+    file.unlink()
+    assert "llama-c4 resume study" in run("report", "study", "--cache", "code", code=2)
+    (file.parents[2] / "final.pt").touch()
+    assert "Run `llama-c4 evaluate study data.cache_dir=caches/code`" in run(
+        "report", "study", "--cache", "code", code=2
+    )
+    run("export", "study", "--to", "copy")
+    assert "--cache code" in Path("copy/README.md").read_text()
+    assert "An export has no weights" in run("report", "copy", "--cache", "code", code=2)
+
+
+@pytest.mark.parametrize(
+    ("option", "digest", "error"),
+    [
+        ("old/code", "a1", None),
+        ("new/code", "b2", None),
+        ("b2", "b2", None),
+        ("news", "c3", None),
+        ("elsewhere/news", "c3", None),
+        ("code", None, "several recorded caches"),
+        ("cod", None, r"no such cache.*a1 \(was old/code\)"),
+        ("sampled", None, "no such cache"),
+    ],
+)
+def test_an_absent_cache_is_found_by_its_recorded_path_name_or_digest(option, digest, error, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    recorded = [("old/code", "a1"), ("new/code", "b2"), ("news", "c3"), ("moved/news", "c3"), ("sampled", "d4")]
+    for index, (cache_dir, own_digest) in enumerate(recorded):
+        scope = "subset" if cache_dir == "sampled" else "full"
+        record = {"kind": "evaluation", "scope": scope, "cache_dir": cache_dir, "cache_identity": "x", "num_targets": 9}
+        folder = Path(f"run-{index}/other_caches/{own_digest}")
+        folder.mkdir(parents=True)
+        (folder / "evaluations.jsonl").write_text(json.dumps(record) + "\n")
+    with pytest.raises(UserError, match=error) if error else nullcontext():
+        assert find_cache(Path(option), Path().glob("run-*")).digest == digest
+
+    cache = write_cache(Path(option), ancestors=(("shorter", 9),))
+    assert find_cache(Path(option), Path().glob("run-*")).identities == (cache.identity, "shorter")
+
+
+@pytest.mark.parametrize(
+    ("options", "name"),
+    [(["--cache", "caches/code"], "plot-code.pdf"), (["--cache", "code", "--arms", "a,b"], "plot-a-b-code.pdf")],
+)
+def test_the_figure_on_a_cache_has_its_own_default_file(options, name, run, tmp_path, monkeypatch):
+    files = []
+    monkeypatch.setattr("llama_c4.commands.plot.plot_folders", lambda folders, request, out: files.append(out))
+    run("plot", str(tmp_path), *options)
+    assert files == [Path(name)]
