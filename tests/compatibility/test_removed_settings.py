@@ -1,6 +1,7 @@
 """Each kind of file in which an earlier version has stored `runtime.mkl` is read as if it lacked that setting."""
 
 import json
+from dataclasses import fields
 from pathlib import Path
 
 import pytest
@@ -12,9 +13,11 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.stored import load_config, to_yaml
 from llama_c4.launch.api_arguments import to_run_config
 from llama_c4.launch.campaign.definition import parse_definition
+from llama_c4.launch.sweeps import sweep_record
 from llama_c4.results.runs.run_summary import read_run
 from llama_c4.run import checkpointing
 from llama_c4.run.compose import compose_config
+from llama_c4.storage.checkpoint.header import CheckpointHeader
 from llama_c4.tools.profiling.records import add_record, find_recorded_rate, get_machine_settings
 from tests.config.composition.plain_hydra import compose_plain
 from tests.micro_run import micro_overrides
@@ -138,3 +141,16 @@ def test_a_stopped_sweep_resumes(micro):
 
     assert main(["resume", "outputs"]) == 0
     assert len(list(Path("outputs").glob("*/result.json"))) == 2
+
+
+def test_a_checkpoints_header_loses_only_the_setting():
+    stored = dict.fromkeys((field.name for field in fields(CheckpointHeader)), "")
+    stored["machine"] = {"runtime.mkl": "auto", "runtime.threads": 3}
+    assert CheckpointHeader.from_json(stored, file="final.pt").machine == {"runtime.threads": 3}
+
+
+def test_a_sweeps_record_loses_only_the_override(tmp_path):
+    overrides = [OVERRIDE, "~runtime.mkl", f"run.name={OVERRIDE}"]
+    record = {"path": "outputs", "cwd": ".", "overrides": overrides, "num_runs": 1}
+    (tmp_path / "record.json").write_text(json.dumps(record))
+    assert sweep_record._read_record(tmp_path / "record.json").overrides == [f"run.name={OVERRIDE}"]

@@ -1,14 +1,18 @@
 """A finished run answers a request only with the requested observations, and with its observers' current code."""
 
+from dataclasses import replace
+
 import pytest
 
 import llama_c4
 from llama_c4.config.dotted_keys import apply_settings
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import CallbackConfig
+from llama_c4.launch.workload import Workload
 from llama_c4.run.code_changes import find_observer_changes, record_run_code
 from llama_c4.run.missing_outputs import list_missing_outputs
 from llama_c4.run.state import inspect_run, prepare_folder
+from llama_c4.run.sweep import Job
 from tests.launch.campaign.slots import write_run
 from tests.user_project import open_project
 
@@ -168,3 +172,19 @@ def test_a_diverged_run_is_not_restarted_for_its_observer(config, tmp_path):
         record_run_code(config, run_folder(config), is_resumed=False)
         project.edit("marks.py", "1", "20")
         assert inspect_run(config, in_sweep=True, needs_observers=True).action == "diverged"
+
+
+@pytest.mark.parametrize(
+    ("sizes", "stops_campaign"), [({"mark": 2}, True), ({"mark": 1, "added": 2}, False)], ids=["changed", "added"]
+)
+def test_an_added_observer_stops_a_sweep_but_only_a_changed_one_a_campaign(config, tmp_path, sizes, stops_campaign):
+    def observe(sizes):
+        callbacks = {
+            name: CallbackConfig(class_path="builtins.dict", init_args={"size": size}) for name, size in sizes.items()
+        }
+        return apply_settings(config, {"callbacks": callbacks, "run.output_dir": str(tmp_path)})
+
+    write_run(observe({"mark": 1}), 3.0)
+    sweep = Workload(runs={"a": [Job(0, [], "a", observe(sizes))]}, outputs=tmp_path, needs_outputs=True)
+    assert sweep.list_output_errors()
+    assert bool(replace(sweep, restart_hint="Choose another folder.").list_output_errors()) == stops_campaign

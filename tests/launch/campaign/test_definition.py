@@ -268,3 +268,10 @@ def test_config_dir_of_the_command_replaces_only_missing_ones(tree: dict[str, An
 def test_the_error_for_a_quoted_number_mentions_the_quotes(changes: dict[str, Any], setting: str) -> None:
     (error,) = collect_errors({"name": "mine", "stages": {}} | changes)
     assert error.startswith(setting) and "quotes" in error
+
+
+def test_a_campaign_may_skip_finished_runs_but_not_restart_them() -> None:
+    overrides = ["run.on_finished=restart", "run.accept_unscheduled=true"]
+    stages = {"a": {"axes": {"optim.lr": [0.1]}, "overrides": ["++run.on_finished=skip"]}}
+    errors = collect_errors({"name": "mine", "seeds": [1], "overrides": overrides, "stages": stages})
+    assert [error.split(": ")[1] for error in errors] == ["run.on_finished=restart"]
