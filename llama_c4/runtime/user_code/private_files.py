@@ -27,15 +27,27 @@ def is_private(file: str, folder: Path) -> bool:
 @cache  # an export asks once for each run
 def _is_ignored(file: str, root: Path) -> bool:
     undo_after_call(_is_ignored.cache_clear)
-    ignored = run_git(root, "check-ignore", "--", file)
-    if ignored is None:  # Git also exits with an error if it does not ignore the file
-        _check_readable(file, root)
+    if not _matches_ignore_rule(file, root):
         return False
     kept_files = run_git(root, "ls-files", "--cached", "--others", "--exclude-standard")
     if kept_files == "":  # Git ignores the whole import root
         return False
     logger.warning(f"the export omits {file}, which Git ignores. If it has no secret, add it with `git add --force`.")
     return True
+
+
+def _matches_ignore_rule(file: str, root: Path) -> bool:
+    """Ask Git in each folder on the file's way, because it does not look beyond a symbolic link or into a submodule."""
+    names = Path(file).parts
+    for depth, name in enumerate(names):
+        folder = root.joinpath(*names[:depth]).resolve()
+        is_present = (folder / name).exists()
+        if run_git(folder, "check-ignore", "--", name if is_present else "/".join(names[depth:])) is not None:
+            return True
+        _check_readable(file, folder)  # Git also exits with an error if it does not ignore the name
+        if not is_present:
+            break
+    return False
 
 
 def _check_readable(file: str, root: Path) -> None:

@@ -52,6 +52,28 @@ def test_module_outside_an_allowlist_is_private(project, everything):
     assert is_private("keys.py", RUN) and not is_private("public.py", RUN)
 
 
+def test_module_in_a_submodule_is_private(project):
+    start_git(".", "")
+    start_git("vault", "keys.py")
+    subprocess.run(["git", "update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},vault"], check=True)
+    assert is_private("vault/keys.py", RUN) and not is_private("vault/__init__.py", RUN)
+
+
+@pytest.mark.parametrize(("own_rule", "targets_rule"), [("", "keys.py"), ("linked", "")])
+def test_module_beyond_a_symbolic_link_is_private(project, tmp_path, own_rule, targets_rule):
+    start_git(".", own_rule)
+    start_git(tmp_path / "library", targets_rule)
+    (tmp_path / "library/keys.py").touch()
+    Path("linked").symlink_to(tmp_path / "library")
+    assert is_private("linked/keys.py", RUN)
+
+
+def test_module_that_was_added_by_force_to_an_ignored_folder_is_exported(project):
+    start_git(".", "vault/")
+    subprocess.run(["git", "add", "--force", "vault/__init__.py"], check=True)
+    assert is_private("vault/keys.py", RUN) and not is_private("vault/__init__.py", RUN)
+
+
 def test_module_of_an_ignored_import_root_is_exported(project):
     start_git("..", "project/")
     assert not is_private("keys.py", RUN)
