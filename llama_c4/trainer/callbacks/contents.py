@@ -5,6 +5,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
+from torch import nn
 
 from llama_c4.trainer.callbacks.fingerprints import fingerprint, omit_versions, summarize_values
 from llama_c4.trainer.callbacks.object_parts import list_contents
@@ -28,11 +29,16 @@ class AttributeContents[Key]:
         self._latest_parts: dict[Key, list[Any]] = {}
         self._written_by_passes: set[Key] = set()  # statistics and caches
 
+    def _list_items(self, value: Any, limit: int | None) -> list[Any]:
+        """List the contents. The model's parameters count only by their identity, because training changes them."""
+        items = list_contents(value, self._closed_ids, limit)
+        return [id(item) if id(item) in self._closed_ids else item for item in items]
+
     def _describe_parts(self, attributes: Mapping[Key, Any], alive: list[Any] | None = None) -> dict[Key, list[Any]]:
         """Describe the first parts without waiting for a device. `alive` gets them, so that no id is reused."""
         descriptions = {}
         for identity, value in _index_by_id(attributes).items():
-            items = list_contents(value, self._closed_ids, _MAX_WATCHED_PARTS)
+            items = self._list_items(value, _MAX_WATCHED_PARTS)
             arrays = [item for item in items if isinstance(item, np.ndarray) and item.nbytes <= _MAX_WATCHED_BYTES]
             descriptions[identity] = [*fingerprint(items), *(array.tobytes() for array in arrays)]
             if alive is not None:
@@ -43,15 +49,16 @@ class AttributeContents[Key]:
         """Describe all parts, with checksums of the tensors and arrays. Waits for the device."""
         descriptions = {}
         for identity, value in _index_by_id(attributes).items():
-            items = list_contents(value, self._closed_ids, None)
+            items = self._list_items(value, None)
             digests = [hash(item.tobytes()) for item in items if isinstance(item, np.ndarray)]
             checksums = [summary.tolist() for summary in summarize_values(items, is_complete=True).values()]
             descriptions[identity] = [*omit_versions(fingerprint(items)), *digests, *checksums]
         return {key: descriptions[id(value)] for key, value in attributes.items()}
 
-    def start(self, attributes: Mapping[Key, Any], modules: Iterable[Any]) -> None:
+    def start(self, attributes: Mapping[Key, Any], modules: Iterable[nn.Module]) -> None:
         """Describe the attributes as `on_train_start` has left them, with the modules that the model now has."""
-        self._closed_ids.update(map(id, modules))
+        for module in modules:
+            self._closed_ids.update(map(id, (module, *module.parameters(recurse=False))))
         self._is_started = True
         self._started_parts = self._describe_parts(attributes)
         self._started_values = self._describe_values(attributes)

@@ -42,6 +42,7 @@ class Net(nn.Module):
         self.temperature, self.array, self.long = torch.ones(()), np.ones(3), [1.0] * 500
         self.rows, self.histogram = [[1.0], [1.0]], np.zeros(3)
         self.head.row = self.rows[0]
+        self.matrices = [self.embed.weight, self.head.weight]
         self.hidden = [nn.Sequential(*(nn.Linear(8, 8) for _ in range(8))).requires_grad_(False)]
         self.masks, self.counts, self.rope, self.total = {}, {"calls": 0}, None, torch.zeros(())
 
