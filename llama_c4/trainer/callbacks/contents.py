@@ -1,5 +1,6 @@
 """Find the attributes of a model or an optimizer that callbacks edit in place, as in `model.scales[0] = 0.3`."""
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -13,6 +14,7 @@ from llama_c4.trainer.callbacks.object_parts import list_contents
 _MAX_WATCHED_PARTS = 100
 _MAX_WATCHED_BYTES = 4096
 """Each call compares only so many parts of an attribute, and only such small arrays. A checkpoint compares all."""
+_ALL_PARTS = -1
 
 
 class AttributeContents[Key]:
@@ -22,12 +24,13 @@ class AttributeContents[Key]:
         """Describe the attributes before `on_train_start`. Their contents end at the `run_objects`."""
         self._closed_ids = set(map(id, run_objects))
         self._initial = self._describe_values(attributes)
+        self._initial_parts = self._describe_parts(attributes)
         self._is_started = False
         self._started_parts: dict[Key, list[Any]] = {}
         self._started_values: dict[Key, list[Any]] = {}
         self._edited_at_start: set[Key] = set()
         self._latest_parts: dict[Key, list[Any]] = {}
-        self._written_by_passes: set[Key] = set()  # statistics and caches
+        self._written_by_passes: dict[Key, set[int]] = defaultdict(set)  # the parts of statistics and caches
 
     def _list_items(self, value: Any, limit: int | None) -> list[Any]:
         """List the contents. The model's parameters count only by their identity, because training changes them."""
@@ -77,7 +80,8 @@ class AttributeContents[Key]:
         attributes = attributes if self._is_started else {}
         alive: list[Any] = []
         before = self._describe_parts(attributes, alive)
-        self._written_by_passes.update(key for key in before if before[key] != self._latest_parts.get(key, before[key]))
+        for key, parts in before.items():
+            self._written_by_passes[key] |= _find_changed_parts(parts, self._latest_parts.get(key, parts))
         edited: list[Key] = []
         yield edited
         self._latest_parts = self._describe_parts(attributes)
@@ -90,14 +94,29 @@ class AttributeContents[Key]:
         unseen = [key for key in attributes if key in hooked or parts[key] == self._started_parts.get(key)]
         for key in hooked:  # since the latest call; `TrainingCalls` decides whether a hook changes the model
             if parts[key] != self._latest_parts.get(key, parts[key]) or key not in self._started_parts:
-                self._written_by_passes.add(key)
+                self._written_by_passes[key].add(_ALL_PARTS)
         return [key for key in unseen if values[key] != self._started_values.get(key)]
 
     def list_lasting_edits(self, attributes: Mapping[Key, Any], edited: Collection[Key]) -> list[Key]:
-        """List the edited attributes that differ from a newly built model's, unless the passes write them too."""
-        keys = self._edited_at_start.union(edited) - self._written_by_passes
-        values = self._describe_values({key: value for key, value in attributes.items() if key in keys})
+        """List the edited attributes that differ from a newly built model's, except in parts that passes write."""
+        keys = self._edited_at_start.union(edited)
+        candidates = {key: value for key, value in attributes.items() if key in keys}
+        for key, parts in self._describe_parts(candidates).items():
+            written = self._written_by_passes[key]
+            changed = _find_changed_parts(parts, self._initial_parts.get(key, parts))
+            if written and (_ALL_PARTS in written or changed <= written):
+                del candidates[key]
+        values = self._describe_values(candidates)
         return [key for key in values if values[key] != self._initial.get(key)]
+
+
+def _find_changed_parts(parts: list[Any], earlier: list[Any]) -> set[int]:
+    """Return the indices at which two descriptions differ, or `_ALL_PARTS` if parts were added or removed."""
+    if parts == earlier:
+        return set()
+    if len(parts) != len(earlier):
+        return {_ALL_PARTS}
+    return {index for index, part in enumerate(parts) if part != earlier[index]}
 
 
 def _index_by_id(attributes: Mapping[Any, Any]) -> dict[int, Any]:

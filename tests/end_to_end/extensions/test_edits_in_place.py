@@ -44,7 +44,7 @@ class Net(nn.Module):
         self.head.row = self.rows[0]
         self.matrices = [self.embed.weight, self.head.weight]
         self.hidden = [nn.Sequential(*(nn.Linear(8, 8) for _ in range(8))).requires_grad_(False)]
-        self.masks, self.counts, self.rope, self.total = {}, {"calls": 0}, None, torch.zeros(())
+        self.masks, self.counts, self.rope, self.total = {}, {"calls": 0, "gain": 1.0}, None, torch.zeros(())
 
     def forward(self, tokens):
         length = tokens.shape[1]
@@ -55,7 +55,7 @@ class Net(nn.Module):
         if self.rope is None:
             self.rope = torch.arange(8.0).cos()
         factor = self.scales[0] * self.table["a"]["b"] * self.settings.gain * self.temperature * self.array[1]
-        factor = factor * self.long[400] * self.head.row[0] * self.rows[1][0]
+        factor = factor * self.counts["gain"] * self.long[400] * self.head.row[0] * self.rows[1][0]
         x = self.masks[length][0] @ self.embed(tokens) * self.rope / length
         return self.head(self.gain(factor * (x + self.hidden[0](x))))
 
@@ -121,6 +121,7 @@ WINDOWED = ["optim._target_=mine.Windowed", "optim.lr=0.1"]
 EDITS = {
     "list": "model.scales[0] *= 0.9",
     "nested": "model.table['a']['b'] *= 0.9",
+    "next to a statistic": "model.counts['gain'] *= 0.9",
     "dataclass": "model.settings.gain *= 0.9",
     "callable": "model.gain.value *= 0.9",
     "tensor": "model.temperature.mul_(0.9)",
@@ -215,6 +216,13 @@ def test_a_checkpoint_without_edits_in_place_resumes_and_loads(project, monkeypa
         assert not list_edited_attributes(stopped)
     assert llama_c4.load(stopped) is not None
     assert list_edited_attributes(project.train("parts", *edit)) == ["scales"]
+
+
+def test_an_edit_next_to_a_statistic_blocks_loading(project):
+    use_net(project)
+    folder = project.train("run", *use("mine.Execute", trains=True, code="model.counts['gain'] = 0.3"))
+    with pytest.raises(CheckpointError, match=r"left in it: model\.counts"):
+        llama_c4.load(folder)
 
 
 def test_a_mask_in_a_dictionary_that_was_empty_blocks_loading(project):
