@@ -28,7 +28,7 @@ _MIN_SECRET_LENGTH = 8
 def read_masked(name: str, *default: Any) -> str | None:
     """Act as the resolver `oc.env`, but return a reference instead of a variable's text."""
     value = oc.env(name, *default)
-    if value is None or name not in os.environ or _NUMBERS.fullmatch(value) or _is_path(value):
+    if value is None or name not in os.environ or value in default or _NUMBERS.fullmatch(value) or _is_path(value):
         return value
     return _format_reference(name)
 

@@ -124,6 +124,18 @@ def test_application_that_composes_its_own_config_stores_a_reference():
     assert config.callbacks["chat"].init_args == {"hook": REFERENCE}
 
 
+@pytest.mark.parametrize("key", ["run.name", "run.output_dir"])
+def test_text_that_names_the_runs_folder_is_no_secret(key, monkeypatch):
+    monkeypatch.setenv("NAME", "ablation")
+    common = ["optim._target_=torch.optim.Adam", f"{key}=${{oc.env:NAME}}"]
+    assert not compose_config([*common, f"+optim.log=${{{key}}}/log"]).run.overruled
+    assert compose_config([*common, f"+optim.log=${{{key}}}/{REFERENCE}"]).run.overruled
+
+
+def test_text_that_equals_the_written_default_is_no_secret():
+    assert not compose_config(["optim._target_=torch.optim.Adam", f"+optim.a='${{oc.env:HOOK,{TOKEN}}}'"]).run.overruled
+
+
 def test_new_cache_of_a_class_with_such_text_is_refused():
     config = compose_config(["model=tiny", "data._target_=builtins.dict", f"+data.key={REFERENCE}"])
     with pytest.raises(ConfigError, match=r"data\.key=.*os\.environ"):

@@ -16,7 +16,7 @@ from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryV
 from omegaconf.resolvers import oc
 
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted
-from llama_c4.config.environment_text import ENVIRONMENT_ERROR, fill_path, fill_references, read_masked
+from llama_c4.config.environment_text import ENVIRONMENT_ERROR, fill_path, fill_references, list_variables, read_masked
 from llama_c4.config.fields import coerce_value, is_text_key, leaves, list_tagged
 
 _OPERATIONS: dict[object, Callable[..., Any]] = {
@@ -126,10 +126,13 @@ def list_environment_errors(config: DictConfig, tree: Mapping[str, Any]) -> list
     masked = flatten_keys(_resolve_masked(config, tree, ""))
     values = flatten_keys(map_text(tree, str))  # with lists for tuples, like `masked`
     sections = tuple(key.rpartition(".")[0] + "." for key in values if key.endswith(_TARGET_NAMES) and values[key])
+    stored_variables = list_variables([masked.get("run.name"), masked.get("run.output_dir")])  # as in the folder's name
     errors = []
     for key, value in masked.items():  # `oc.decode` may have turned one of these keys into a section of `values`
         is_argument = key.startswith(sections) and key not in leaves() and not key.endswith(_TARGET_NAMES)
-        if is_argument and values.get(key) != value:
+        variables = set(list_variables(value))
+        is_stored = bool(variables) and variables.issubset(stored_variables)
+        if is_argument and values.get(key) != value and not is_stored:
             written = select_unresolved(config, key)  # None below an interpolated section
             errors.append(f"{key}={written or '${…}'}: {ENVIRONMENT_ERROR}")
     return errors
