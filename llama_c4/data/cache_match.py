@@ -40,8 +40,8 @@ def check_evaluation_splits(cache: TokenCache, evaluation: EvaluationConfig, *, 
         key = "model.context_length" if evaluation.context_length is None else "evaluation.context_length"
         raise DataError(
             f"{cache.path}: the validation split has {split.num_tokens} tokens, but one sequence needs "
-            f"{key}={length} tokens plus one. Prepare more data.validation_tokens, or set "
-            f"evaluation.context_length={max(1, split.num_tokens - 1)} or less."
+            f"{key}={length} tokens plus one. Prepare more data.validation_tokens in another data.cache_dir, or "
+            f"set evaluation.context_length={max(1, split.num_tokens - 1)} or less."
         )
 
     num_sampled = evaluation.sampled_train_tokens
