@@ -29,21 +29,22 @@ def _is_ignored(file: str, root: Path) -> bool:
     undo_after_call(_is_ignored.cache_clear)
     if not _matches_ignore_rule(file, root):
         return False
-    kept_files = run_git(root, "ls-files", "--cached", "--others", "--exclude-standard")
-    if kept_files == "":  # Git ignores the whole import root
-        return False
     logger.warning(f"the export omits {file}, which Git ignores. If it has no secret, add it with `git add --force`.")
     return True
 
 
 def _matches_ignore_rule(file: str, root: Path) -> bool:
     """Ask Git in each folder on the file's way, because it does not look beyond a symbolic link or into a submodule."""
+    target = (root / file).resolve()
+    if (root / file).is_symlink() and run_git(target.parent, "check-ignore", "--", target.name):
+        return True
     names = Path(file).parts
     for depth, name in enumerate(names):
         folder = root.joinpath(*names[:depth]).resolve()
         is_present = (folder / name).exists()
-        if run_git(folder, "check-ignore", "--", name if is_present else "/".join(names[depth:])) is not None:
-            return True
+        is_ignored = run_git(folder, "check-ignore", "--", name if is_present else "/".join(names[depth:]))
+        if is_ignored and run_git(folder, "ls-files", "--cached", "--others", "--exclude-standard") != "":
+            return True  # unless Git ignores the whole folder, as it may an import root
         _check_readable(file, folder)  # Git also exits with an error if it does not ignore the name
         if not is_present:
             break
@@ -61,7 +62,7 @@ def _check_readable(file: str, root: Path) -> None:
         raise ConfigError(
             f"cannot check whether Git ignores {file}, which may hold a secret, because Git cannot read {checkout}. "
             f"`git -C {quoted} status` shows the cause. If you trust the owner of that checkout, run "
-            f"`git config --global --add safe.directory {quoted}`."
+            f"`git config --global --add safe.directory {quoted}`. In a copy of a worktree, remove the file .git."
         )
 
 

@@ -74,6 +74,19 @@ def test_module_that_was_added_by_force_to_an_ignored_folder_is_exported(project
     assert is_private("vault/keys.py", RUN) and not is_private("vault/__init__.py", RUN)
 
 
+def test_link_to_an_ignored_file_is_private(project):
+    start_git(".", "vault/")
+    Path("linked.py").symlink_to("vault/keys.py")
+    assert is_private("linked.py", RUN)
+
+
+def test_module_that_a_repository_ignores_below_an_ignored_import_root_is_private(project):
+    start_git("..", "*")
+    assert not is_private("vault/__init__.py", RUN)
+    start_git("vault", "keys.py")
+    assert is_private("vault/keys.py", RUN)
+
+
 def test_module_of_an_ignored_import_root_is_exported(project):
     start_git("..", "project/")
     assert not is_private("keys.py", RUN)
