@@ -33,7 +33,7 @@ class AttributeContents[Key]:
         self._written_by_passes: dict[Key, set[int]] = defaultdict(set)  # the parts of statistics and caches
 
     def _list_items(self, value: Any, limit: int | None) -> list[Any]:
-        """List the contents. The model's parameters count only by their identity, because training changes them."""
+        """List the contents. The model's parameters and saved buffers count only by their identity."""
         items = list_contents(value, self._closed_ids, limit)
         return [id(item) if id(item) in self._closed_ids else item for item in items]
 

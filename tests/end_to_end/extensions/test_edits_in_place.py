@@ -42,7 +42,8 @@ class Net(nn.Module):
         self.temperature, self.array, self.long = torch.ones(()), np.ones(3), [1.0] * 500
         self.rows, self.histogram = [[1.0], [1.0]], np.zeros(3)
         self.head.row = self.rows[0]
-        self.matrices = [self.embed.weight, self.head.weight]
+        self.weight = nn.Buffer(torch.ones(()))
+        self.listed = [self.embed.weight, self.head.weight, self.weight]
         self.hidden = [nn.Sequential(*(nn.Linear(8, 8) for _ in range(8))).requires_grad_(False)]
         self.masks, self.counts, self.rope, self.total = {}, {"calls": 0, "gain": 1.0}, None, torch.zeros(())
 
@@ -188,13 +189,14 @@ def test_caches_and_an_optimizers_own_lists_are_not_saved(project, arguments):
     [
         {"code": "model.counts['calls'] //= 2"},
         {"code": "model.total.zero_()"},
+        {"code": "model.weight.mul_(0.9)"},
         {"code": "model.histogram[:] = 1"},
         {"code": "model.scales[0] = 0.5 if run.step < 6 else 1.0"},
         {"start": "model.masks.update({9: (torch.ones(9, 9).tril(),)})"},
         {"start": "model.register_forward_hook(lambda *_: None)"},
         {},
     ],
-    ids=["decayed", "reset", "array", "undone", "cache", "hook", "idle"],
+    ids=["decayed", "reset", "saved buffer", "array", "undone", "cache", "hook", "idle"],
 )
 def test_a_statistic_or_a_cache_does_not_block_loading(project, arguments):
     use_net(project)
