@@ -132,6 +132,13 @@ def test_text_that_names_the_runs_folder_is_no_secret(key, monkeypatch):
     assert compose_config([*common, f"+optim.log=${{{key}}}/{REFERENCE}"]).run.overruled
 
 
+def test_a_variable_in_the_output_folder_is_accepted_once_that_exists(monkeypatch):
+    monkeypatch.setenv("NAME", "ablation")
+    Path("outputs").mkdir()
+    overrides = ["run.output_dir=outputs/${oc.env:NAME}", "+optim.tag=${oc.env:NAME}"]
+    assert not compose_config(["optim._target_=torch.optim.Adam", *overrides]).run.overruled
+
+
 def test_text_that_equals_the_written_default_is_no_secret():
     assert not compose_config(["optim._target_=torch.optim.Adam", f"+optim.a='${{oc.env:HOOK,{TOKEN}}}'"]).run.overruled
 
