@@ -2,6 +2,7 @@
 
 import shlex
 import shutil
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
@@ -27,36 +28,38 @@ def is_private(file: str, folder: Path) -> bool:
 @cache  # an export asks once for each run
 def _is_ignored(file: str, root: Path) -> bool:
     undo_after_call(_is_ignored.cache_clear)
-    if not _matches_ignore_rule(file, root):
-        return False
-    logger.warning(f"the export omits {file}, which Git ignores. If it has no secret, add it with `git add --force`.")
-    return True
+    for folder, name in _list_names_on_path(file, root):
+        if run_git(folder, "check-ignore", "--", name) is None:  # also if Git does not ignore the name
+            _check_readable(file, folder)
+            continue
+        is_root_ignored = run_git(root, "ls-files", "--cached", "--others", "--exclude-standard") == ""
+        if not is_root_ignored or _find_checkout(folder) != _find_checkout(root.resolve()):
+            logger.warning(
+                f"the export omits {file}, which Git ignores. If it has no secret, add it with `git add --force`."
+            )
+            return True
+    return False
 
 
-def _matches_ignore_rule(file: str, root: Path) -> bool:
-    """Ask Git in each folder on the file's way, because it does not look beyond a symbolic link or into a submodule."""
-    target = (root / file).resolve()
-    if (root / file).is_symlink() and run_git(target.parent, "check-ignore", "--", target.name):
-        return True
+def _list_names_on_path(file: str, root: Path) -> Iterator[tuple[Path, str]]:
+    """Yield each folder and name on the way to a file. Git does not look beyond a symbolic link or into a submodule."""
     names = Path(file).parts
     for depth, name in enumerate(names):
         folder = root.joinpath(*names[:depth]).resolve()
-        is_present = (folder / name).exists()
-        is_ignored = run_git(folder, "check-ignore", "--", name if is_present else "/".join(names[depth:]))
-        if is_ignored and run_git(folder, "ls-files", "--cached", "--others", "--exclude-standard") != "":
-            return True  # unless Git ignores the whole folder, as it may an import root
-        _check_readable(file, folder)  # Git also exits with an error if it does not ignore the name
-        if not is_present:
-            break
-    return False
+        if not (folder / name).exists():
+            yield folder, "/".join(names[depth:])
+            return
+        yield folder, name
+    if (root / file).is_symlink():
+        target = (root / file).resolve()
+        yield target.parent, target.name
 
 
 def _check_readable(file: str, root: Path) -> None:
     """Raise ConfigError if a folder is in a checkout that Git refuses to read, such as another user's."""
-    checkouts = [folder for folder in (root, *root.parents) if _is_checkout(folder)]
-    if not checkouts or shutil.which("git") is None:
+    checkout = _find_checkout(root)
+    if checkout is None or shutil.which("git") is None:
         return
-    checkout = checkouts[0]
     if run_git(checkout, "rev-parse", "--git-dir") is None:
         quoted = shlex.quote(str(checkout))
         raise ConfigError(
@@ -66,6 +69,9 @@ def _check_readable(file: str, root: Path) -> None:
         )
 
 
-def _is_checkout(folder: Path) -> bool:
-    """Check for Git's folder, or for the file that names it in a worktree or a submodule."""
-    return (folder / ".git/HEAD").is_file() or (folder / ".git").is_file()
+def _find_checkout(path: Path) -> Path | None:
+    """Find the nearest folder with Git's data, or with the file that names them in a worktree or a submodule."""
+    for folder in (path, *path.parents):
+        if (folder / ".git/HEAD").is_file() or (folder / ".git").is_file():
+            return folder
+    return None

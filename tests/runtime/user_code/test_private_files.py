@@ -87,6 +87,26 @@ def test_module_that_a_repository_ignores_below_an_ignored_import_root_is_privat
     assert is_private("vault/keys.py", RUN)
 
 
+@pytest.mark.parametrize(("rule", "inner_rule"), [("keys.py\n__init__.py", None), ("vault/*", None), ("", "*")])
+def test_module_in_a_folder_without_a_kept_file_is_private(project, rule, inner_rule):
+    start_git(".", rule)
+    if inner_rule is not None:
+        Path("vault/.gitignore").write_text(inner_rule)
+    assert is_private("vault/keys.py", RUN)
+
+
+def test_module_in_a_link_to_an_ignored_folder_is_private(project):
+    start_git(".", "vault/")
+    Path("linked").symlink_to("vault")
+    assert is_private("linked/keys.py", RUN)
+
+
+def test_links_and_packages_of_an_ignored_import_root_are_exported(project):
+    start_git("..", "project/")
+    Path("linked.py").symlink_to("vault/keys.py")
+    assert not is_private("linked.py", RUN) and not is_private("vault/keys.py", RUN)
+
+
 def test_module_of_an_ignored_import_root_is_exported(project):
     start_git("..", "project/")
     assert not is_private("keys.py", RUN)
