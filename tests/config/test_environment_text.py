@@ -139,6 +139,11 @@ def test_a_variable_in_the_output_folder_is_accepted_once_that_exists(monkeypatc
     assert not compose_config(["optim._target_=torch.optim.Adam", *overrides]).run.overruled
 
 
+def test_an_argument_that_names_the_run_is_no_secret():
+    overrides = [f"+optim.tag={REFERENCE}", "run.name=${optim.tag}"]
+    assert not compose_config(["optim._target_=torch.optim.Adam", *overrides]).run.overruled
+
+
 def test_text_that_equals_the_written_default_is_no_secret():
     assert not compose_config(["optim._target_=torch.optim.Adam", f"+optim.a='${{oc.env:HOOK,{TOKEN}}}'"]).run.overruled
 

@@ -126,8 +126,9 @@ def list_environment_errors(config: DictConfig, tree: Mapping[str, Any]) -> list
     masked = flatten_keys(_resolve_masked(config, tree, ""))
     values = flatten_keys(map_text(tree, str))  # with lists for tuples, like `masked`
     sections = tuple(key.rpartition(".")[0] + "." for key in values if key.endswith(_TARGET_NAMES) and values[key])
-    folder_formulas = [select_unresolved(config, key) for key in ("run.name", "run.output_dir")]
-    stored_variables = re.findall(r"oc\.env:(\w+)", str(folder_formulas))
+    # `masked` also has indirect references, but none within a path that exists.
+    folder_texts = [(masked.get(key), select_unresolved(config, key)) for key in ("run.name", "run.output_dir")]
+    stored_variables = re.findall(r"oc\.env:(\w+)", str(folder_texts))
     errors = []
     for key, value in masked.items():  # `oc.decode` may have turned one of these keys into a section of `values`
         is_argument = key.startswith(sections) and key not in leaves() and not key.endswith(_TARGET_NAMES)
