@@ -22,7 +22,8 @@ class AttributeContents[Key]:
 
     def __init__(self, attributes: Mapping[Key, Any], run_objects: Iterable[Any]) -> None:
         """Describe the attributes before `on_train_start`. Their contents end at the `run_objects`."""
-        self._closed_ids = set(map(id, run_objects))
+        self._run_objects = list(run_objects)  # a buffer may be replaced, and its id must not be reused
+        self._closed_ids = set(map(id, self._run_objects))
         self._initial = self._describe_values(attributes)
         self._initial_parts = self._describe_parts(attributes)
         self._is_started = False
