@@ -141,6 +141,7 @@ def test_an_observer_has_other_arguments_only_if_it_replaces_a_recorded_one(conf
     saved = observe(mark=1)
     assert list_missing_outputs(saved, observe(mark=2)) == ["callbacks.mark (marks.Mark) with these arguments"]
     assert list_missing_outputs(saved, observe(added=2, mark=1)) == ["callbacks.added (marks.Mark)"]
+    assert list_missing_outputs(saved, observe(added=1, mark=1)) == ["callbacks.added (marks.Mark)"]
     assert list_missing_outputs(saved, observe(old=1, mark=2)) == ["callbacks.mark (marks.Mark) with these arguments"]
 
 
