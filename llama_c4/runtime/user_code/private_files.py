@@ -22,7 +22,7 @@ def is_private(file: str, folder: Path) -> bool:
     import_root = Path(location).absolute().parent if location else Path.cwd()
     # The export may be started outside the project.
     project_roots = [parent for parent in folder.absolute().parents if (parent / file).is_file()]
-    return any(_is_ignored(file, root) for root in (import_root, *project_roots))
+    return any(_is_ignored(file, root.resolve()) for root in (import_root, *project_roots))
 
 
 @cache  # an export asks once for each run
@@ -33,7 +33,7 @@ def _is_ignored(file: str, root: Path) -> bool:
             _check_readable(file, folder)
             continue
         is_root_ignored = run_git(root, "ls-files", "--cached", "--others", "--exclude-standard") == ""
-        if not is_root_ignored or _find_checkout(folder) != _find_checkout(root.resolve()):
+        if not is_root_ignored or not folder.is_relative_to(root) or _find_checkout(folder) != _find_checkout(root):
             logger.warning(
                 f"the export omits {file}, which Git ignores. If it has no secret, add it with `git add --force`."
             )
@@ -48,7 +48,7 @@ def _list_names_on_path(file: str, root: Path) -> Iterator[tuple[Path, str]]:
         folder = root.joinpath(*names[:depth]).resolve()
         if not (folder / name).exists():
             yield folder, "/".join(names[depth:])
-            return
+            break
         yield folder, name
     if (root / file).is_symlink():
         target = (root / file).resolve()

@@ -107,6 +107,15 @@ def test_links_and_packages_of_an_ignored_import_root_are_exported(project):
     assert not is_private("linked.py", RUN) and not is_private("vault/keys.py", RUN)
 
 
+@pytest.mark.parametrize("exists", [True, False])
+def test_link_out_of_an_ignored_import_root_to_an_ignored_file_is_private(project, exists):
+    start_git("..", "project/\nsecret.py")
+    if exists:
+        Path("../secret.py").touch()
+    Path("linked.py").symlink_to("../secret.py")
+    assert is_private("linked.py", RUN)
+
+
 def test_module_of_an_ignored_import_root_is_exported(project):
     start_git("..", "project/")
     assert not is_private("keys.py", RUN)
