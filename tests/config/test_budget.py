@@ -30,6 +30,7 @@ def plan_toy(total: int, interval: int, others: str = "") -> TrainingPlan:
     return plan_command(f"model=tiny model.context_length=16 training.micro_batch_size=2 {sizes} {others}")
 
 
+@pytest.mark.slow
 def test_no_interval_changes_a_batch_but_the_last() -> None:
     rng = random.Random(0)
     units = ("total_tokens", "total_updates", "tokens_per_parameter", "epoch_tokens_per_parameter")

@@ -111,6 +111,7 @@ def test_a_sweep_of_batch_sizes_varies_nothing_else(toy, capsys):
     assert "epoch_" not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("boundary", "has_started", "expected"),
     [

@@ -128,6 +128,7 @@ def test_generated_inputs_and_their_segments_match_the_original() -> None:
     assert [*starts[1:].tolist(), len(tokens)] == REFERENCE["segment_ends"]
 
 
+@pytest.mark.slow
 def test_training_loss_and_gradients_match_the_record() -> None:
     model = build_reference_model(compose_reference_config())
     row = generate_row()
@@ -166,6 +167,7 @@ def test_learning_rate_and_momentum_schedules_match_the_record() -> None:
     assert momenta == pytest.approx(REFERENCE["momenta"], abs=TOLERANCE)
 
 
+@pytest.mark.slow
 def test_anvil_and_adam_updates_match_the_record() -> None:
     assert list_update_mismatches(compose_reference_config()) == {"1": [], "17": [], "40": []}
 

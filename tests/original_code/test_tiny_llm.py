@@ -108,6 +108,7 @@ def test_generated_inputs_have_the_digests_of_the_original_inputs() -> None:
     assert digests == REFERENCE["sha256"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [pytest.param(case, marks=select_tier(case)) for case in CASES])
 def test_run_matches_tiny_llm(case: str, overrides: list[str], run_dir: Path) -> None:
     assert main(["train", *overrides, *CASES[case]["overrides"].split()]) == 0

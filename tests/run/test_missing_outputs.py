@@ -157,6 +157,7 @@ def test_a_diverged_run_is_exempt() -> None:
     assert sweep(*GRID, NORM) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.parametrize("first", [[], [NORM]], ids=["new observer", "edited observer"])
 def test_resume_is_exempt(project: Project, first: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,6 +222,7 @@ def test_an_edit_of_an_observer_stops_a_stored_search(project: Project) -> None:
     assert sweep(*search) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("command", [["optim.lr=0.01"], [*SEARCH, "hydra.sweeper.n_trials=1"]], ids=["grid", "search"])
@@ -237,6 +239,7 @@ def test_only_an_explicit_skip_accepts_an_edited_observer(
     assert "before an edit of" in warning and "dynamics.norms=5" in warning
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_without_data")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_a_stored_search_checks_the_trials_that_it_does_not_propose_again(monkeypatch: pytest.MonkeyPatch) -> None:

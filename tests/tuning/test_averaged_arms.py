@@ -24,6 +24,7 @@ FILES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overrides", "arms", "search", "expected"),
     [
@@ -65,6 +66,7 @@ def start_unscored(lab, monkeypatch, *arguments):
         assert lab.start(*arguments) == 0
 
 
+@pytest.mark.slow
 def test_a_stored_study_states_that_it_ignores_the_ema_and_a_restart_trains_only_that_arm(lab, monkeypatch, capsys):
     arguments = ["--arm=base=", f"--arm=avg={EMA}", "--no-speedup"]
     start_unscored(lab, monkeypatch, *arguments)
@@ -80,6 +82,7 @@ def test_a_stored_study_states_that_it_ignores_the_ema_and_a_restart_trains_only
     assert "ignore the EMA" not in text
 
 
+@pytest.mark.slow
 def test_a_search_of_the_half_life_states_whether_it_scores_the_ema(lab, monkeypatch, capsys):
     arguments = [SHARED, "--no-speedup", "--search", WINDOWS]
     start_unscored(lab, monkeypatch, *arguments)
@@ -88,6 +91,7 @@ def test_a_search_of_the_half_life_states_whether_it_scores_the_ema(lab, monkeyp
     assert "are those of the weight EMA" in report(capsys)
 
 
+@pytest.mark.slow
 def test_the_deeper_study_scores_the_same_weights(lab):
     assert lab.start(SHARED, "--arm=base=", f"--arm=avg={EMA}", "--no-speedup") == 0
     deeper = yaml.safe_load(Path("study/deeper.yaml").read_text())

@@ -17,6 +17,7 @@ def describe(results):
     return " ".join(describe_verdicts(results, {arm: arm for arm in results.arms}))
 
 
+@pytest.mark.slow
 def test_rate_that_gave_identical_losses_is_not_called_tuned(lab, tmp_path):
     assert lab.start("optim=adamw,sgd", "--no-speedup") == 0
     results = collect_results(read_study(tmp_path / "study"))

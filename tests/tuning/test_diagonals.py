@@ -73,6 +73,7 @@ def forget_rule():
     Path("study/search.json").write_text(json.dumps(stored))
 
 
+@pytest.mark.slow
 def test_new_study_tries_four_diagonals_and_a_stored_study_one(lab, capsys):
     write_file(lab)
     assert lab.tune("deeper.yaml") == 0

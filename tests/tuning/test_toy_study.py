@@ -36,6 +36,7 @@ def compute_tuning_error(losses):
     return 0.04 * (curve[best - 1] + curve[best + 1] - 2 * curve[best])
 
 
+@pytest.mark.slow
 def test_study_finds_the_optima_and_its_verdict_matches_a_paired_t_test_on_new_seeds(lab):
     lab.best_rates = {"adamw": 0.0141, "sgd": 0.02}  # between two tested rates, and at the edge of the first round
     lab.best_decay = 0.1 * math.e  # AdamW's decay of 0.1 then costs 0.05 nats; SGD has no decay

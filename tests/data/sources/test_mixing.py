@@ -186,6 +186,7 @@ def test_files_of_one_document_are_mixed() -> None:
     assert measure_shares(read_source(configure("files"), "train")[:12]) == pytest.approx([0.25] * 4, abs=0.1)
 
 
+@pytest.mark.slow
 def test_long_texts_are_held_once() -> None:
     text = "hello world\n\n" * 100_000
     for index in range(8):

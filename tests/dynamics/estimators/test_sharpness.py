@@ -28,6 +28,7 @@ def trained_adamw(objective: Objective, *, updates: int = 5) -> torch.optim.Adam
     return optimizer
 
 
+@pytest.mark.slow
 def test_adamw_relative_sharpness_matches_dense_hessian() -> None:
     objective = Objective(trained_llama(), ragged_set())
     optimizer = trained_adamw(objective)

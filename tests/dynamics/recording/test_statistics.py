@@ -107,6 +107,7 @@ def test_sharpness_matches_dense_hessian(products: type[Hessian], noise: float) 
     assert 0 <= result["extremes/asymmetry"] < noise and 0 <= result["sharpness/relative_asymmetry"] < noise
 
 
+@pytest.mark.slow
 def test_preconditioned_sharpness_with_per_group_momentum() -> None:
     context, hessian = build_context(), dense_hessian()
     context.optimizer.param_groups[0]["betas"] = (0.5, 0.98)
@@ -152,6 +153,7 @@ def test_norm_sharpness_uses_probe_set_gradient_and_resumes() -> None:
     assert result == uninterrupted and "sharpness/norm" in result
 
 
+@pytest.mark.slow
 def test_spectrum_matches_dense_hessian_and_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(statistics, "DENSITY_STEPS", 10)
     uninterrupted, values = measure_spectrum(context := build_context()), torch.linalg.eigvalsh(dense_hessian())

@@ -44,6 +44,7 @@ def micro(micro_cache, tmp_path, monkeypatch):
     return [*micro_overrides(micro_cache, tmp_path), "logging.progress=off"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_tied", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_example_muon_equals_the_built_in_one(micro, monkeypatch, is_tied):
     monkeypatch.syspath_prepend(ROOT / "examples")
@@ -61,6 +62,7 @@ def test_subclass_of_the_built_in_muon_is_refused_with_the_example():
         check_config(llama_c4.compose("model=tiny", f"optim._target_={__name__}.BuiltInSubclass"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks", ["runtime.processes=1", pytest.param("runtime.processes=2", marks=[pytest.mark.slow, pytest.mark.release])]
 )
@@ -80,6 +82,7 @@ def test_resumed_run_knows_whether_update_hessian_was_called(micro, step, exit_c
     assert main(["train", *overrides]) == exit_code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("code", "size"), [(["optim._target_=torch.optim.Adam"], 3), ([], 4)])
 def test_branch_on_the_cpu_keeps_the_micro_batches_of_custom_code(micro, code, size):
     parent = [text for text in micro if text != "runtime=cpu"]

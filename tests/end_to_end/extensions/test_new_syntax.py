@@ -114,6 +114,7 @@ def test_annotations_need_not_exist_at_run_time(project, overrides):
     assert read_loss(project.train("run", *overrides)) > 0
 
 
+@pytest.mark.slow
 def test_function_from_training_survives_other_bytecode_or_stops_the_resume(project):
     project.lab.write("mine.py", NESTED_FUNCTION)
     callback = use("mine.Mine", trains=True)

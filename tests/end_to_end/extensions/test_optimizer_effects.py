@@ -82,6 +82,7 @@ class ChangesRates:
         self.scheduler.step()
 
 
+@pytest.mark.slow
 def test_callback_and_measurements_treat_a_tensor_rate_like_a_number(micro, tmp_path):
     callback = [f"+callbacks.rates._target_={__name__}.ChangesRates", "+callbacks.rates.affects_training=true"]
     overrides = [*micro, *BUDGET, *callback, "dynamics.norms=1", "logging.log_every=1"]
@@ -127,6 +128,7 @@ def test_refusal_ends_both_ranks_and_writes_nothing(micro, warm, tmp_path):
     assert not (tmp_path / "runs/micro").exists()
 
 
+@pytest.mark.slow
 def test_stored_run_resumes_with_a_warning(micro, tmp_path, capsys):
     config = compose_config([*micro, *select("ClipsAndHidesAdamW")])
     with pytest.MonkeyPatch.context() as patch:

@@ -173,6 +173,7 @@ def test_a_branch_of_an_epoch_checkpoint_and_its_own_branch_change_no_parent(pro
     assert read_loss(grandchild) == read_loss(project.train("scratch", *BEST, *CONSTANT))
 
 
+@pytest.mark.slow
 def test_a_path_from_the_start_gets_its_file_whatever_its_time_if_the_parent_ends_there(project):
     overrides = use("mine.FromStart", trains=True)
     parent = project.train("parent", *overrides, *CONSTANT, "training.total_updates=4")

@@ -100,6 +100,7 @@ def read_loss(folder: Path | str) -> float:
     return float(json.loads(Path(folder, "result.json").read_text())["loss"])
 
 
+@pytest.mark.slow
 def test_each_kind_of_export_of_a_branch_is_clean_and_loads(home: Path) -> None:
     overrides = [*micro_overrides(home / "cache", home / "runs"), *ACCOUNT, "lr_schedule=constant"]
     run("prepare", *overrides)
@@ -153,6 +154,7 @@ def test_no_kind_of_export_has_the_home_user_host_accounts_or_a_token(home: Path
     assert not list(Path("shared/study").rglob("*.pt"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("affects_training", [False, True])
 def test_a_token_and_a_logged_path_are_not_exported(home: Path, monkeypatch, capsys, affects_training: bool) -> None:
     monkeypatch.setenv("HOME", str(home))
@@ -181,6 +183,7 @@ def test_a_token_and_a_logged_path_are_not_exported(home: Path, monkeypatch, cap
     assert ("cannot hold callbacks.mine.client in an export" in capsys.readouterr().err) == affects_training
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("affects_training", [False, True])
 def test_the_memory_of_callbacks_is_clean(home: Path, monkeypatch: pytest.MonkeyPatch, affects_training: bool) -> None:
     module = f"remembers_paths_{affects_training}"

@@ -67,6 +67,7 @@ def count_attempts(folder):
     return sorted(len(path.read_text().splitlines()) for path in Path(folder).glob("*/lineage.jsonl"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("axes", "changed"),
     [

@@ -173,6 +173,7 @@ def test_training_is_the_same_with_either_weights(micro, tmp_path, overrides):
     assert_same(dict(torch.load(scored / "seen.pt")), dict(llama_c4.load(kept / "ema").model.state_dict()))
 
 
+@pytest.mark.slow
 def test_a_branch_continues_the_trained_weights_and_fine_tuning_starts_from_the_average(run):
     whole = run("whole", *SCORED)
     half = f"training.total_tokens={3 * BATCH_TOKENS}"
@@ -195,6 +196,7 @@ def test_evaluate_rejects_an_override_that_would_not_change_the_weights(run, cap
     assert main(["evaluate", str(kept), "evaluation.weights=trained"]) == 0
 
 
+@pytest.mark.slow
 def test_comparisons_and_figures_state_which_weights_they_score(run, capsys):
     def compare(*arguments):
         capsys.readouterr()

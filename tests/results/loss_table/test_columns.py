@@ -287,6 +287,7 @@ def list_verdicts(table):
     return [[(entry.loss, entry.may_be_best, entry.p) for entry in own.ranking] for own in recipe_sets]
 
 
+@pytest.mark.slow
 def test_renamed_column_changes_no_verdict_or_stops_until_an_option_gives_its_role(read):
     rng = random.Random(0)
     outcomes = set()

@@ -63,6 +63,7 @@ def repeat(monkeypatch, *arguments):
     return max(codes)
 
 
+@pytest.mark.slow
 def test_export_gives_the_results_and_cannot_train(lab, capsys, monkeypatch):
     assert lab.start(*ARMS, "logging.wandb.entity=lab_of_alice", "logging.wandb.tags=[of_alice]") == 0
     expected = [report(capsys, "study", *options) for options in (["--json"], ["--format", "latex"])]
@@ -155,6 +156,7 @@ def write_config_files(monkeypatch):
     ]
 
 
+@pytest.mark.slow
 def test_only_the_selected_files_and_the_variables_of_runs_are_exported(lab, monkeypatch):
     assert lab.start(*write_config_files(monkeypatch), "--no-speedup") == 0
     losses = [row["loss"] for row in read_rows()]
@@ -187,6 +189,7 @@ def test_repetition_keeps_the_recipe_of_changed_config_files(lab, monkeypatch, c
     assert (lab.trained[-1].optim.weight_decay, lab.trained[-1].optim.beta1) == (0.05, 0.9)
 
 
+@pytest.mark.slow
 def test_arm_that_has_not_started_has_its_module_and_its_relative_folder(lab, monkeypatch):
     write_config_files(monkeypatch)
     Path("teacher").mkdir()
@@ -200,6 +203,7 @@ def test_arm_that_has_not_started_has_its_module_and_its_relative_folder(lab, mo
     assert "\nCALLBACKS_T_FILE=PATH sh repeat.sh" in Path("shared/README.md").read_text()
 
 
+@pytest.mark.slow
 def test_repetition_has_the_latest_recorded_version_of_a_module(lab):
     versions = [f"{TABLE}    version = {number}\n" for number in (1, 2)]
     with open_project(Path.cwd()) as project:
@@ -356,6 +360,7 @@ def test_a_kill_leaves_no_export(lab):
     assert sorted(path.name for path in Path().iterdir()) == ["shared", "study"]
 
 
+@pytest.mark.slow
 def test_runs_of_a_study_share_one_reading_of_its_losses(lab, monkeypatch):
     assert lab.start("--no-speedup") == 0
     readings = []
@@ -365,6 +370,7 @@ def test_runs_of_a_study_share_one_reading_of_its_losses(lab, monkeypatch):
     assert len(readings) <= 1
 
 
+@pytest.mark.slow
 def test_stored_rules_stay_and_no_account_is_needed(lab, monkeypatch):
     with monkeypatch.context() as earlier_version:
         earlier_version.setattr(StageComposer, "_tests_ema", lambda *_: False)
